@@ -11,6 +11,7 @@
 //! | [`limits`] | the limits of vhosts and users as quotas |
 //! | [`exchanges`] | the default exchange and the other `amq.` exchanges |
 //! | [`message`] | the AMQP properties of messages |
+//! | [`amqp1`] | the messages, addresses and filters of AMQP 1.0 |
 //! | [`requeue`] | what a requeue costs a message |
 //! | [`streams`] | the arguments of streams and of their consumers |
 //! | [`table`] | reading and building field tables |
@@ -20,6 +21,7 @@
 // The futures of an import are nested more deeply than the compiler allows by default.
 #![recursion_limit = "256"]
 
+pub mod amqp1;
 pub mod arguments;
 pub mod declared;
 pub mod definitions;

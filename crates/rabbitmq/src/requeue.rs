@@ -18,6 +18,10 @@ pub enum Requeue {
     Recover,
     /// The client closes its channel or connection, or causes an error that closes them: the message has failed.
     Close,
+    /// The outcome `released` of AMQP 1.0: the message is returned. That uses an attempt only in a queue that delays returns.
+    Release,
+    /// The client detaches its link of AMQP 1.0: the message is returned at once, and uses no attempt.
+    Detach,
 }
 
 impl Requeue {
@@ -29,15 +33,17 @@ impl Requeue {
             && (settings.arguments.contains_key(DELIVERY_LIMIT)
                 || settings.overridden_by("max_deliveries").is_some());
         let delay = match settings.delayed_retry {
+            _ if self == Self::Detach => return Verdict::Release,
             // The state machine computes the delay, from the number of failures.
             Some(retry) if has_failed && retry.of != DelayedReturns::Returned => None,
             Some(retry) if !has_failed && retry.of != DelayedReturns::Failed => Some(retry.min),
+            _ if self == Self::Release => return Verdict::Release,
             None if matches!(self, Self::Reject | Self::Nack) => None,
             _ if matches!(self, Self::Recover | Self::Close) && !is_limited => return Verdict::Release,
             _ => Some(Millis(0)),
         };
         let reason = match self {
-            Self::Reject | Self::Nack => "",
+            Self::Reject | Self::Nack | Self::Release | Self::Detach => "",
             Self::Recover => "the consumer sent basic.recover",
             Self::Close => "the consumer's channel was closed",
         };

@@ -14,8 +14,10 @@ use crate::table::{as_integer, as_str, field, text};
 
 /// An argument of a consumer, and the header of a delivery.
 pub const OFFSET: &str = "x-stream-offset";
-const FILTER: &str = "x-stream-filter";
-const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
+/// The argument with the filter values that a consumer selects.
+pub const FILTER: &str = "x-stream-filter";
+/// The argument that also selects the messages without a filter value.
+pub const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
 const READER: &str = "x-stream-reader";
 /// LavinMQ's: the consumer tag is the reader's name.
 const TRACKING: &str = "x-stream-automatic-offset-tracking";

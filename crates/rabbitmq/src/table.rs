@@ -89,7 +89,13 @@ pub fn label(value: &AMQPValue) -> String {
     if bytes == text.as_bytes() && bytes.len() <= LABEL_BYTES_MAX {
         return text;
     }
-    format!("xxh3:{:032x}", xxh3_128(bytes))
+    format!("xxh3:{}", digest(bytes))
+}
+
+/// 32 hexadecimal digits that stand for these bytes.
+#[must_use]
+pub fn digest(bytes: &[u8]) -> String {
+    format!("{:032x}", xxh3_128(bytes))
 }
 
 /// What a headers exchange compares of a value that is not a string, so that 5 does not match "5".

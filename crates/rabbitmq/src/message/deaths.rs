@@ -5,7 +5,8 @@
 use std::cmp::Reverse;
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
-use quorate_node::types::{DeadLetter, Death, DeathRecords, LeaseDetails, Route};
+use quorate_node::content::Content;
+use quorate_node::types::{DeadLetter, Death, DeathRecords, LeaseDetails, QueueName, Route};
 
 use super::Result;
 use super::property_list::{Property, PropertyList};
@@ -16,14 +17,31 @@ use crate::table::{as_integer, field, short, string, table};
 const ENTRIES_MAX: usize = 256;
 
 /// Where a message was published to.
-pub(super) struct Published<'a> {
-    pub(super) exchange: &'a str,
-    pub(super) routing_key: &'a str,
+pub(crate) struct Published<'a> {
+    exchange: &'a str,
+    routing_key: &'a str,
 }
 
 impl<'a> Published<'a> {
+    /// Of a message in `queue`.
+    pub(crate) fn of(
+        queue: &'a QueueName,
+        dead_letter: Option<&'a DeadLetter>,
+        content: &'a Content,
+    ) -> Self {
+        let published_to = dead_letter.map_or(queue, |letter| &letter.origin);
+        Self {
+            exchange: shown(&content.exchange),
+            // A native publish to a queue is one through the default exchange.
+            routing_key: match (content.exchange.as_str(), content.routing_key.as_str()) {
+                ("", "") => published_to.as_str(),
+                (_, key) => key,
+            },
+        }
+    }
+
     /// Exchange and routing key once dead-lettering has changed them.
-    pub(super) fn after(&self, route: &'a Route) -> (&'a str, &'a str) {
+    pub(crate) fn after(&self, route: &'a Route) -> (&'a str, &'a str) {
         let exchange = route
             .exchange
             .as_ref()
@@ -33,7 +51,7 @@ impl<'a> Published<'a> {
 }
 
 /// The history in wall time. A queue that was not declared over AMQP keeps no history, and only its dead letter's last death is known.
-pub(super) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) -> DeathRecords {
+pub(crate) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) -> DeathRecords {
     let mut history = details.history.clone().unwrap_or_default();
     if let Some(letter) = dead_letter.filter(|_| history.deaths.is_empty()) {
         history.deaths.push(Death {

@@ -10,7 +10,7 @@
 //! | `native` | reading, setting and searching them over gRPC and the HTTP API |
 
 mod attempt;
-mod deaths;
+pub(crate) mod deaths;
 mod json;
 mod native;
 mod properties;
@@ -25,9 +25,11 @@ pub use self::json::{check_headers, from_json, to_json};
 pub use self::native::{
     has_field, json_of_browsed, json_of_delivery, json_of_stream_message, set_content_type, set_properties,
 };
+pub(crate) use self::properties::{DELAY, DELIVERY_COUNT, PERSISTENT, basic_properties, details_of_letter};
 pub use self::properties::{
     Inbound, Outbound, imported, inbound, outbound, outbound_of_stream, stored_routing,
 };
+pub(crate) use self::property_list::Property;
 pub use self::property_list::{PropertyList, table as parse_table, timestamp};
 
 /// Tables and arrays within one another. The parser recurses, and must not run out of stack.
@@ -42,6 +44,8 @@ pub enum Error {
     NestedTooDeeply,
     /// A property has a value that is not allowed.
     Invalid(String),
+    /// The property `user_id` names another user.
+    ForeignUser(String),
     /// The headers have at least this many bytes as text, which is more than a message may have.
     HeadersTooLarge(usize),
 }
@@ -63,14 +67,14 @@ fn too_large(bytes: usize) -> BrokerError {
     }
 }
 
-type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Malformed => out.write_str("the message properties are malformed"),
             Self::NestedTooDeeply => write!(out, "tables and arrays are nested more than {NESTING_MAX} deep"),
-            Self::Invalid(problem) => out.write_str(problem),
+            Self::Invalid(problem) | Self::ForeignUser(problem) => out.write_str(problem),
             Self::HeadersTooLarge(bytes) => too_large(*bytes).fmt(out),
         }
     }

@@ -95,7 +95,7 @@ pub fn has_field(content: &Content, name: Option<&str>, value: &str) -> bool {
         .headers
         .iter()
         .any(|(name, own)| own == value && is_named(name))
-        || PropertyList::parse(&content.amqp_properties).is_ok_and(has_id)
+        || PropertyList::parse_stored(&content.amqp_properties).is_ok_and(|(list, _)| has_id(list))
 }
 
 /// Adds properties to a message, with the effects that they have in an AMQP publish. Refuses those that contradict the

@@ -12,26 +12,26 @@ use quorate_node::broker::{Publication, REPLAY_HEADER, StreamMessage};
 use quorate_node::content::{AmqpRouting, Content};
 use quorate_node::schedule;
 use quorate_node::types::{
-    DeadLetter, LeaseDetails, Leased, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, UserName,
+    DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, UserName,
 };
 
 use super::property_list::{Property, PropertyList};
 use super::{Error, Result, attempt, deaths};
+use crate::amqp1::header_of_annotation;
 use crate::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
-use crate::exchanges::shown;
 use crate::streams::OFFSET;
 use crate::table::{as_integer, field, label, short, string, table, text, typed_text};
 
-const DELAY: &str = "x-delay";
+pub(crate) const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";
 const DEDUP_ID: &str = "x-dedup-id";
-const DELIVERY_COUNT: &str = "x-delivery-count";
+pub(crate) const DELIVERY_COUNT: &str = "x-delivery-count";
 /// RabbitMQ 4.3 sets it beside [`DELIVERY_COUNT`].
 const ACQUIRED_COUNT: &str = "x-acquired-count";
 /// `ImportedMessage::IMPORTED_INTO` of the client describes it.
 const IMPORTED_INTO: &str = "x-imported-into";
 const TRANSIENT: u8 = 1;
-const PERSISTENT: u8 = 2;
+pub(crate) const PERSISTENT: u8 = 2;
 
 /// A message as a publisher sent it.
 pub struct Inbound {
@@ -67,7 +67,7 @@ pub fn inbound(
         .filter(|claimed| *claimed != user.as_str().as_bytes())
         && !identity().is_some_and(|identity| identity.may_claim(claimed))
     {
-        return Err(Error::Invalid(format!(
+        return Err(Error::ForeignUser(format!(
             "user_id property set to '{}' but authenticated user was '{user}'",
             String::from_utf8_lossy(claimed)
         )));
@@ -170,7 +170,7 @@ fn label_of(headers: &FieldTable, name: &str) -> Option<String> {
 #[must_use]
 pub fn stored_routing(content: &Content) -> AmqpRouting {
     let routing = || -> Result<AmqpRouting> {
-        let properties = PropertyList::parse(&content.amqp_properties)?;
+        let (properties, _) = PropertyList::parse_stored(&content.amqp_properties)?;
         let headers = &properties.headers()?;
         Ok(AmqpRouting {
             headers: typed_headers(&properties, headers, || true),
@@ -275,16 +275,13 @@ pub fn outbound(leased: &Leased, content: Content, details: &LeaseDetails) -> Ou
 #[must_use]
 pub fn outbound_of_stream(queue: &QueueName, message: StreamMessage) -> Outbound {
     let (content, letter) = (message.content, message.details.letter);
-    let (dead_letter, history) = letter.map(|it| (it.dead_letter, it.history)).unzip();
-    let details = LeaseDetails {
-        history: history.flatten(),
-        ..LeaseDetails::default()
-    };
+    let details = details_of_letter(letter.as_deref());
+    let dead_letter = letter.map(|letter| letter.dead_letter);
     let (exchange, routing_key, plain) =
         outbound_from(queue, dead_letter.as_ref(), false, &content, &details);
     let with_offset = || -> Result<Bytes> {
         let mut properties = PropertyList::parse(&plain)?;
-        if content.headers.contains_key(OFFSET) {
+        if content.headers.contains_key(OFFSET) || details.annotations.contains_key(OFFSET) {
             properties.change_headers(&[OFFSET], &FieldTable::default())?;
         }
         properties.append_header(OFFSET, message.offset.cast_signed());
@@ -293,7 +290,7 @@ pub fn outbound_of_stream(queue: &QueueName, message: StreamMessage) -> Outbound
         }
         properties.set(Property::ClusterId, None);
         if dead_letter.is_some()
-            && let Ok(published) = PropertyList::parse(&content.amqp_properties)
+            && let Ok((published, _)) = PropertyList::parse_stored(&content.amqp_properties)
         {
             properties.set(
                 Property::Expiration,
@@ -310,6 +307,20 @@ pub fn outbound_of_stream(queue: &QueueName, message: StreamMessage) -> Outbound
     }
 }
 
+/// The details of a stream's message that a lease would have.
+pub(crate) fn details_of_letter(letter: Option<&Letter>) -> LeaseDetails {
+    letter.map_or_else(LeaseDetails::default, |letter| LeaseDetails {
+        history: letter.history.clone(),
+        annotations: letter.annotations.clone(),
+        ..LeaseDetails::default()
+    })
+}
+
+/// The properties of a message of any protocol, without what its deliveries and deaths add.
+pub(crate) fn basic_properties(queue: &QueueName, content: &Content) -> Bytes {
+    outbound_from(queue, None, false, content, &LeaseDetails::default()).2
+}
+
 /// The exchange, routing key and properties of a message that need not be leased.
 #[inline]
 pub(super) fn outbound_from(
@@ -319,15 +330,7 @@ pub(super) fn outbound_from(
     content: &Content,
     details: &LeaseDetails,
 ) -> (ShortString, ShortString, Bytes) {
-    let published_to = dead_letter.map_or(queue, |letter| &letter.origin);
-    let published = deaths::Published {
-        exchange: shown(&content.exchange),
-        // A native publish to a queue is one through the default exchange.
-        routing_key: match (content.exchange.as_str(), content.routing_key.as_str()) {
-            ("", "") => published_to.as_str(),
-            (_, key) => key,
-        },
-    };
+    let published = deaths::Published::of(queue, dead_letter, content);
     let history = deaths::history(dead_letter, details);
     let (exchange, routing_key) = published.after(&history.route);
     let counts_deliveries = redelivered && details.is_durable;
@@ -337,7 +340,7 @@ pub(super) fn outbound_from(
         let mut properties = if is_native {
             of_native(content)?
         } else {
-            PropertyList::parse(&content.amqp_properties)?
+            PropertyList::parse_stored(&content.amqp_properties)?.0
         };
         if content.is_scheduled {
             let added = schedule::HEADERS.map(|name| Some((name, string(content.headers.get(name)?))));
@@ -348,6 +351,11 @@ pub(super) fn outbound_from(
             && field(&properties.headers()?, REPLAY_HEADER).is_none_or(|own| text(own) != *id)
         {
             properties.change_headers(&[], &table([(REPLAY_HEADER, string(id))]))?;
+        }
+        if !details.annotations.is_empty() {
+            let headers = (details.annotations.iter())
+                .filter_map(|(name, value)| Some((name.as_str(), header_of_annotation(value)?)));
+            properties.change_headers(&[], &table(headers))?;
         }
         if !history.deaths.is_empty() {
             deaths::describe(&mut properties, &history, &published)?;
@@ -362,12 +370,19 @@ pub(super) fn outbound_from(
         || content.is_scheduled
         || replay_of.is_some()
         || counts_deliveries
+        || !details.annotations.is_empty()
         || !history.deaths.is_empty();
     let properties = is_changed
         .then(changed)
         .and_then(Result::ok)
-        .unwrap_or_else(|| content.amqp_properties.clone());
+        .unwrap_or_else(|| without_sections(&content.amqp_properties));
     (short(exchange), short(routing_key), properties)
+}
+
+/// Stored properties without the sections that follow those of an AMQP 1.0 message.
+fn without_sections(stored: &Bytes) -> Bytes {
+    let sections_bytes = PropertyList::parse_stored(stored).map_or(0, |(_, sections)| sections.len());
+    stored.slice(..stored.len() - sections_bytes)
 }
 
 /// The properties of a message that another protocol published.

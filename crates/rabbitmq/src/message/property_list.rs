@@ -15,7 +15,7 @@ use crate::table::short;
 
 /// The properties that the broker reads or writes, by their places in the list.
 #[derive(Clone, Copy)]
-pub(super) enum Property {
+pub(crate) enum Property {
     ContentType = 0,
     ContentEncoding = 1,
     Headers = 2,
@@ -26,7 +26,9 @@ pub(super) enum Property {
     Expiration = 7,
     MessageId = 8,
     Timestamp = 9,
+    Type = 10,
     UserId = 11,
+    AppId = 12,
     ClusterId = 13,
 }
 
@@ -56,10 +58,10 @@ struct Field<'a> {
     encoded: &'a [u8],
 }
 
-/// The timestamp in encoded properties, if they have one.
+/// The timestamp in stored properties, if they have one.
 #[must_use]
 pub fn timestamp(encoded: &[u8]) -> Option<u64> {
-    let list = PropertyList::parse(encoded).ok()?;
+    let (list, _) = PropertyList::parse_stored(encoded).ok()?;
     Some(u64::from_be_bytes(
         list.get(Property::Timestamp)?.try_into().ok()?,
     ))
@@ -67,7 +69,13 @@ pub fn timestamp(encoded: &[u8]) -> Option<u64> {
 
 impl<'a> PropertyList<'a> {
     /// Does not look into the headers.
-    pub fn parse(mut encoded: &'a [u8]) -> Result<Self> {
+    pub fn parse(encoded: &'a [u8]) -> Result<Self> {
+        let (list, rest) = Self::parse_stored(encoded)?;
+        rest.is_empty().then_some(list).ok_or(Error::Malformed)
+    }
+
+    /// Parses those of a stored message. Also returns the sections that follow those of an AMQP 1.0 message.
+    pub(crate) fn parse_stored(mut encoded: &'a [u8]) -> Result<(Self, &'a [u8])> {
         let flags = encoded.try_get_u16().map_err(|_| Error::Malformed)?;
         let mut list = Self::default();
         for (place, size) in SIZES.into_iter().enumerate() {
@@ -75,10 +83,10 @@ impl<'a> PropertyList<'a> {
                 list.0[place] = Some(take(&mut encoded, size)?.into());
             }
         }
-        encoded.is_empty().then_some(list).ok_or(Error::Malformed)
+        Ok((list, encoded))
     }
 
-    pub(super) fn encode(&self) -> Bytes {
+    pub(crate) fn encode(&self) -> Bytes {
         let bytes_max = self
             .0
             .iter()
@@ -99,17 +107,17 @@ impl<'a> PropertyList<'a> {
         encoded.into()
     }
 
-    pub(super) fn get(&self, property: Property) -> Option<&[u8]> {
+    pub(crate) fn get(&self, property: Property) -> Option<&[u8]> {
         self.0[property as usize].as_deref()
     }
 
     /// The value must have the property's size, or fit its length.
-    pub(super) fn set(&mut self, property: Property, value: Option<Vec<u8>>) {
+    pub(crate) fn set(&mut self, property: Property, value: Option<Vec<u8>>) {
         self.0[property as usize] = value.map(Cow::Owned);
     }
 
     /// The headers. Bytes of a name that are not UTF-8 are replaced.
-    pub(super) fn headers(&self) -> Result<FieldTable> {
+    pub(crate) fn headers(&self) -> Result<FieldTable> {
         table(self.get(Property::Headers).unwrap_or_default(), 0)
     }
 
@@ -127,7 +135,7 @@ impl<'a> PropertyList<'a> {
     }
 
     /// Removes the headers of some names, and adds or replaces others.
-    pub(super) fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
+    pub(crate) fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
         let is_changed = |name: &str| removed.contains(&name) || set.contains_key(name);
         let mut encoded = Vec::new();
         let mut input = self.get(Property::Headers).unwrap_or_default();

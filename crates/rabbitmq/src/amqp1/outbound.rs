@@ -1,0 +1,412 @@
+//! The sections of a delivery. The broker writes the header and adds annotations. The bare message is as it was published, or is converted
+//! from the properties of 0-9-1.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use amq_protocol::types::AMQPValue;
+use bytes::{BufMut as _, Bytes};
+use quorate_node::broker::{REPLAY_HEADER, StreamMessage};
+use quorate_node::content::Content;
+use quorate_node::types::{DeadLetter, DeathRecords, LeaseDetails, Leased, QueueName};
+use serde_amqp::Value;
+use serde_amqp::primitives::OrderedMap;
+
+use super::envelope::Envelope;
+use super::filter::Fields;
+use super::value::{
+    binary, from_field, parse_uuid, put, put_elements, string_or_binary, symbol, text, timestamp,
+};
+use super::{BASIC_TYPE, CC, DEATHS, ENCODED_BODY, Item, Section, Sections, address, header, property};
+use crate::exchanges::shown;
+use crate::message::deaths::{self, Published};
+use crate::message::{self, DELAY, DELIVERY_COUNT, PERSISTENT, Property, PropertyList};
+use crate::streams::OFFSET;
+use crate::table::{as_integer, field};
+
+const MAP32: u8 = 0xd1;
+const ARRAY32: u8 = 0xf0;
+const BINARY32: u8 = 0xb0;
+const STRING32: u8 = 0xb1;
+
+/// An encoded message, in parts so that its body is not copied.
+#[derive(Debug, Default)]
+#[allow(missing_docs, reason = "the bytes before, of and after the body")]
+pub struct Encoded {
+    pub head: Vec<u8>,
+    pub body: Bytes,
+    pub footer: Bytes,
+}
+
+/// What the broker knows of a delivery besides its content.
+struct Delivery<'a> {
+    queue: &'a QueueName,
+    dead_letter: Option<&'a DeadLetter>,
+    details: &'a LeaseDetails,
+    is_redelivered: bool,
+    failures: u32,
+    offset: Option<u64>,
+}
+
+/// Annotations by name, each with its encoded value.
+#[derive(Default)]
+struct Added<'a>(BTreeMap<&'a str, Vec<u8>>);
+
+impl Encoded {
+    /// `details` are needed of a message that was redelivered or dead-lettered.
+    #[must_use]
+    pub fn of_lease(leased: &Leased, content: &Content, details: &LeaseDetails) -> Self {
+        let delivery = Delivery {
+            queue: &leased.queue,
+            dead_letter: leased.dead_letter.as_ref(),
+            details,
+            is_redelivered: leased.redelivered,
+            failures: leased.token.attempt.saturating_sub(1),
+            offset: None,
+        };
+        delivery.encode(content)
+    }
+
+    /// A message of a stream, with its offset in an annotation.
+    #[must_use]
+    pub fn of_stream(queue: &QueueName, message: &StreamMessage) -> Self {
+        let letter = message.details.letter.as_deref();
+        let delivery = Delivery {
+            queue,
+            dead_letter: letter.map(|letter| &letter.dead_letter),
+            details: &message::details_of_letter(letter),
+            is_redelivered: false,
+            failures: 0,
+            offset: Some(message.offset),
+        };
+        delivery.encode(&message.content)
+    }
+
+    /// The reply to a management request with this id.
+    #[must_use]
+    pub fn reply(request_id: Value, status: u16, body: &Value) -> Self {
+        let mut properties = vec![Value::Null; property::CORRELATION_ID + 1];
+        properties[property::SUBJECT] = status.to_string().into();
+        if let Value::Ulong(_) | Value::Uuid(_) | Value::Binary(_) | Value::String(_) = request_id {
+            properties[property::CORRELATION_ID] = request_id;
+        }
+        let version = OrderedMap::from_iter([(Value::from("http:response"), Value::from("1.1"))]);
+        let mut head = Vec::new();
+        put_section(&mut head, Section::Properties, &Value::List(properties));
+        put_section(&mut head, Section::ApplicationProperties, &Value::Map(version));
+        put_section(&mut head, Section::Value, body);
+        Self {
+            head,
+            ..Self::default()
+        }
+    }
+
+    /// The bytes of all its parts.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.head.len() + self.body.len() + self.footer.len()
+    }
+
+    /// What a filter reads of it.
+    #[must_use]
+    pub fn fields(&self) -> Fields {
+        let (mut fields, mut rest) = (Fields::default(), &self.head[..]);
+        while let Ok((section, item)) = Section::take(&mut rest)
+            && section < Section::Data
+        {
+            match (section, (section != Section::Annotations).then(|| item.value())) {
+                (Section::Header, Some(Ok(Value::List(header)))) => {
+                    if let Some(Value::Ubyte(priority)) = header.get(header::PRIORITY) {
+                        fields.priority = Some(*priority);
+                    }
+                }
+                (Section::Properties, Some(Ok(Value::List(properties)))) => fields.properties = properties,
+                (Section::ApplicationProperties, Some(Ok(Value::Map(entries)))) => {
+                    let named = entries
+                        .into_iter()
+                        .filter_map(|(key, value)| Some((text(&key)?.to_owned(), value)));
+                    fields.application_properties = named.collect();
+                }
+                _ => {}
+            }
+        }
+        fields
+    }
+}
+
+impl Delivery<'_> {
+    fn encode(&self, content: &Content) -> Encoded {
+        let stored = PropertyList::parse_stored(&content.amqp_properties).ok();
+        if let Some((list, envelope)) = stored
+            && let Some(envelope) = Envelope::parse(envelope)
+        {
+            return self.as_published(content, &list, &envelope);
+        }
+        let encoded = message::basic_properties(self.queue, content);
+        // Discarded: the publish has checked them.
+        self.converted(content, &PropertyList::parse(&encoded).unwrap_or_default())
+    }
+
+    fn as_published(&self, content: &Content, list: &PropertyList<'_>, envelope: &Envelope<'_>) -> Encoded {
+        let own = Section::take(&mut { envelope.annotations }).and_then(|(_, map)| map.elements());
+        let own = Vec::from_iter(own.into_iter().flatten().map_while(Result::ok));
+        let mut added = Added::default();
+        // The stored header is negative once the delay is over, so that a consumer can publish the message again.
+        if own.iter().step_by(2).any(|key| key.is_symbol(DELAY))
+            && let Some(delay) =
+                (list.headers().ok()).and_then(|headers| field(&headers, DELAY).and_then(as_integer))
+        {
+            added.insert(DELAY, &Value::Long(delay));
+        }
+        if let Some(id) = content.headers.get(REPLAY_HEADER) {
+            added.insert(REPLAY_HEADER, &id.as_str().into());
+        }
+        let mut head = self.head(content, list, &own, added);
+        head.extend_from_slice(envelope.properties);
+        let mut body = content.body.clone();
+        // The payload of the last data section is not copied.
+        let mut sections = envelope.data_sections().peekable();
+        while let Some((prefix, payload_bytes)) = sections.next() {
+            head.extend_from_slice(prefix);
+            if sections.peek().is_some() {
+                head.extend_from_slice(&body.split_to(payload_bytes.min(body.len())));
+            }
+        }
+        let footer = Bytes::copy_from_slice(envelope.footer);
+        Encoded { head, body, footer }
+    }
+
+    fn converted(&self, content: &Content, list: &PropertyList<'_>) -> Encoded {
+        // Discarded: the publish has checked them.
+        let headers = list.headers().unwrap_or_default();
+        let (mut added, mut application) = (Added::default(), OrderedMap::new());
+        for (name, value) in &headers {
+            match (name.as_str(), value) {
+                ("CC", AMQPValue::FieldArray(_)) => added.insert(CC, &from_field(value)),
+                (name, _) if name.starts_with("x-") => added.insert(name, &from_field(value)),
+                (_, AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_)) => {}
+                (name, _) => drop(application.insert(name.into(), from_field(value))),
+            }
+        }
+        if let Some(kind) = list.get(Property::Type) {
+            added.insert(BASIC_TYPE, &string_or_binary(kind));
+        }
+        let mut head = self.head(content, list, &[], added);
+        let properties = converted_properties(list);
+        if !properties.is_empty() {
+            put_section(&mut head, Section::Properties, &Value::List(properties));
+        }
+        if !application.is_empty() {
+            put_section(
+                &mut head,
+                Section::ApplicationProperties,
+                &Value::Map(application),
+            );
+        }
+        let body = content.body.clone();
+        let is_encoded = list.get(Property::Type) == Some(ENCODED_BODY)
+            && Sections::scan(body.clone()).is_ok_and(|sections| sections.is_body());
+        if !is_encoded {
+            head.extend_from_slice(&Section::Data.descriptor());
+            head.push(BINARY32);
+            head.put_u32(body.len() as u32);
+        }
+        Encoded {
+            head,
+            body,
+            footer: Bytes::new(),
+        }
+    }
+
+    /// The header and the annotations. `own` are the keys and values of the publisher's annotations, which those `added` replace.
+    fn head<'a>(
+        &'a self,
+        content: &Content,
+        list: &PropertyList<'_>,
+        own: &[Item<'_>],
+        mut added: Added<'a>,
+    ) -> Vec<u8> {
+        let history = deaths::history(self.dead_letter, self.details);
+        let is_dead_letter = !history.deaths.is_empty();
+        let expiration = list
+            .get(Property::Expiration)
+            .and_then(|text| str::from_utf8(text).ok()?.parse().ok());
+        let ttl = expiration.map(|millis: u64| Value::Uint(u32::try_from(millis).unwrap_or(u32::MAX)));
+        let header = vec![
+            Value::Bool(list.get(Property::DeliveryMode) == Some(&[PERSISTENT])),
+            list.get(Property::Priority)
+                .map_or(Value::Null, |priority| Value::Ubyte(priority[0])),
+            ttl.clone().filter(|_| !is_dead_letter).unwrap_or_default(),
+            Value::Bool(!self.is_redelivered && !is_dead_letter),
+            Value::Uint(self.failures),
+        ];
+        let mut head = Vec::with_capacity(128 + content.amqp_properties.len());
+        put_section(&mut head, Section::Header, &Value::List(header));
+
+        let modified = self.details.annotations.iter();
+        added
+            .0
+            .extend(modified.map(|(name, value)| (name.as_str(), value.to_vec())));
+        let published = Published::of(self.queue, self.dead_letter, content);
+        let (exchange, routing_key) = published.after(&history.route);
+        added.insert("x-exchange", &exchange.into());
+        added.insert("x-routing-key", &routing_key.into());
+        if self.is_redelivered && self.details.is_durable {
+            added.insert(
+                DELIVERY_COUNT,
+                &Value::Long(i64::from(self.details.deliveries) - 1),
+            );
+        }
+        if let Some(offset) = self.offset {
+            added.insert(OFFSET, &Value::Long(offset.cast_signed()));
+        }
+        if is_dead_letter {
+            let has_died_before = content.headers.contains_key("x-first-death-queue");
+            self.describe_deaths(&mut added, &history, &published, (ttl, has_died_before));
+        }
+        head.extend_from_slice(&Section::Annotations.descriptor());
+        head.push(MAP32);
+        put_elements(&mut head, |output| {
+            let is_kept = |entry: &&[Item<'_>]| !added.0.keys().any(|name| entry[0].is_symbol(name));
+            let kept = own.chunks_exact(2).filter(is_kept).flatten();
+            let count = kept.map(|item| item.put(output)).count();
+            for (name, value) in &added.0 {
+                put(output, &symbol(name));
+                output.extend_from_slice(value);
+            }
+            count + 2 * added.0.len()
+        });
+        head
+    }
+
+    /// `has_died_before`: it was a dead letter when it was published, and keeps the annotations of its first death.
+    fn describe_deaths(
+        &self,
+        added: &mut Added<'_>,
+        history: &DeathRecords,
+        published: &Published<'_>,
+        (ttl, has_died_before): (Option<Value>, bool),
+    ) {
+        let mut deaths = Vec::from_iter(history.deaths.iter().enumerate());
+        deaths.sort_by_key(|(_, death)| Reverse(death.recency));
+        let ends = [
+            (
+                [
+                    "x-first-death-queue",
+                    "x-first-death-reason",
+                    "x-first-death-exchange",
+                ],
+                &history.deaths[0],
+            ),
+            (
+                [
+                    "x-last-death-queue",
+                    "x-last-death-reason",
+                    "x-last-death-exchange",
+                ],
+                deaths[0].1,
+            ),
+        ];
+        for (names, death) in ends.into_iter().skip(has_died_before.into()) {
+            let values = [
+                death.queue.as_str(),
+                death.reason.header_value(),
+                published.after(&death.route).0,
+            ];
+            names
+                .into_iter()
+                .zip(values)
+                .for_each(|(name, value)| added.insert(name, &value.into()));
+        }
+        if let Some(exchange) = &history.last_exchange {
+            added.insert("x-last-death-exchange", &shown(exchange.as_str()).into());
+        }
+        // Only the first time of each death is kept, and the time of the last one.
+        let last_at = self
+            .dead_letter
+            .map(|letter| self.details.wall_offset.to_wall(letter.at));
+        let mut array = vec![ARRAY32];
+        put_elements(&mut array, |output| {
+            output.push(MAP32);
+            for (rank, (number, death)) in deaths.iter().enumerate() {
+                let (exchange, routing_key) = published.after(&death.route);
+                let ttl = ttl.clone().filter(|_| *number == 0).map(|ttl| ("ttl", ttl));
+                let entries = ttl.into_iter().chain([
+                    ("queue", death.queue.as_str().into()),
+                    ("reason", symbol(death.reason.header_value())),
+                    ("count", Value::Ulong(death.count)),
+                    ("first-time", timestamp(death.at.0)),
+                    (
+                        "last-time",
+                        timestamp(last_at.filter(|_| rank == 0).unwrap_or(death.at).0),
+                    ),
+                    ("exchange", exchange.into()),
+                ]);
+                put_elements(output, |output| {
+                    let values = entries.flat_map(|(name, value)| [symbol(name), value]);
+                    let count = values.map(|value| put(output, &value)).count();
+                    put(output, &symbol("routing-keys"));
+                    put_array_of_string(output, routing_key);
+                    count + 2
+                });
+            }
+            deaths.len()
+        });
+        added.0.insert(DEATHS, array);
+    }
+}
+
+impl<'a> Added<'a> {
+    fn insert(&mut self, name: &'a str, value: &Value) {
+        let mut encoded = Vec::new();
+        put(&mut encoded, value);
+        self.0.insert(name, encoded);
+    }
+}
+
+/// The fields of the properties section, without the absent ones at its end.
+fn converted_properties(list: &PropertyList<'_>) -> Vec<Value> {
+    let id = |id: &[u8]| parse_uuid(id).map_or_else(|| string_or_binary(id), Value::Uuid);
+    let as_symbol = |text: &[u8]| symbol(&String::from_utf8_lossy(text));
+    let seconds = |bytes: &[u8]| bytes.try_into().map_or(0, u64::from_be_bytes);
+    type Convert<'a> = &'a dyn Fn(&[u8]) -> Value;
+    let conversions: [(usize, Property, Convert<'_>); 8] = [
+        (property::MESSAGE_ID, Property::MessageId, &id),
+        (property::USER_ID, Property::UserId, &binary),
+        (property::REPLY_TO, Property::ReplyTo, &|queue| {
+            address::of_queue(queue).into()
+        }),
+        (property::CORRELATION_ID, Property::CorrelationId, &id),
+        (property::CONTENT_TYPE, Property::ContentType, &as_symbol),
+        (property::CONTENT_ENCODING, Property::ContentEncoding, &as_symbol),
+        (property::CREATION_TIME, Property::Timestamp, &|at| {
+            timestamp(seconds(at).saturating_mul(1_000))
+        }),
+        (property::GROUP_ID, Property::AppId, &|id| {
+            String::from_utf8_lossy(id).into_owned().into()
+        }),
+    ];
+    let mut fields = Vec::new();
+    for (place, property, convert) in conversions {
+        if let Some(value) = list.get(property) {
+            fields.resize(place, Value::Null);
+            fields.push(convert(value));
+        }
+    }
+    fields
+}
+
+fn put_array_of_string(output: &mut Vec<u8>, text: &str) {
+    output.push(ARRAY32);
+    put_elements(output, |output| {
+        output.push(STRING32);
+        output.put_u32(text.len() as u32);
+        output.extend_from_slice(text.as_bytes());
+        1
+    });
+}
+
+fn put_section(output: &mut Vec<u8>, section: Section, value: &Value) {
+    output.extend_from_slice(&section.descriptor());
+    put(output, value);
+}
