@@ -10,13 +10,13 @@ use quorate_node::broker::Publish;
 use quorate_node::connection::ChannelStatus;
 use quorate_node::types::{ConsumerId, Settlement, Token};
 
-use crate::consume::Decision;
 use crate::error::{Code, Result};
 use crate::publish::Returnable;
+use crate::settlements::Decision;
 use crate::stream::Sent;
 
 /// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
-const UNACKED_MAX: usize = 1 << 20;
+pub(crate) const UNACKED_MAX: usize = 1 << 20;
 
 #[derive(Default)]
 pub(crate) struct Channel {

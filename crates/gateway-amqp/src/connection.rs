@@ -9,27 +9,26 @@ use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::{Charge, Decoding, Use};
-use quorate_node::socket::{Progress, Unsent};
+use quorate_node::socket::Progress;
 use quorate_node::types::{ConsumerId, Millis, Settlement, Verdict};
 use quorate_node::wait;
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
-use crate::auto_ack::AutoAck;
 use crate::channel::{Channel, Held};
-use crate::consume::{Consumer, Decision};
+use crate::consume::Consumer;
 use crate::error::{Code, Fault, Refusal, Result};
 use crate::frame::{self, Frame, Payload};
 use crate::handshake::{Opened, Peer};
 use crate::publish::{InFlight, wait_for_answer};
 use crate::running::Running;
+use crate::settlements::{Decision, Settlements, settlement};
 use crate::stream::Streams;
 use crate::timeout::Timer;
 use crate::wire::Wire;
 
 /// Publishes of one connection that wait for their answer; beyond, the socket is not read.
-const IN_FLIGHT_MAX: usize = 2048;
+pub(crate) const IN_FLIGHT_MAX: usize = 2048;
 /// How long a connection that is closed for a fault waits for the release of what it held.
 const RELEASE_WITHIN: Duration = Duration::from_secs(1);
 /// How long a channel that is closed for an error waits for the confirms of shards.
@@ -52,11 +51,7 @@ pub(crate) struct Connection {
     pub(crate) content_bytes: Option<Arc<Semaphore>>,
     /// In the order in which they are confirmed. Those of one channel are oldest first.
     pub(crate) in_flight: VecDeque<InFlight>,
-    /// Those of the frames that were read together go in one command, before any other.
-    pub(crate) settlements: Vec<Settlement>,
-    /// They wait for another command until then, if all are automatic acks.
-    pub(crate) settle_at: Option<Instant>,
-    pub(crate) auto_acks: Unsent<AutoAck>,
+    pub(crate) settlements: Settlements,
     pub(crate) timeout_timer: Timer,
     /// The sum of [`Channel::buffered_bytes`].
     pub(crate) buffered_bytes: usize,
@@ -78,9 +73,7 @@ impl Connection {
             content_bytes: None,
             last_consumer_number: 0,
             in_flight: VecDeque::new(),
-            settlements: Vec::new(),
-            settle_at: None,
-            auto_acks: Unsent::default(),
+            settlements: Settlements::default(),
             timeout_timer: Timer::default(),
             buffered_bytes: 0,
         }
@@ -90,22 +83,14 @@ impl Connection {
         let Err(fault) = self.serve().await;
         self.running.stop().await;
         self.streams.stop().await;
-        self.flush_settlements();
-        self.finish_auto_acks(&fault).await;
-        self.flush_settlements();
+        self.settlements
+            .finish(&mut self.wire, &self.handle, &fault)
+            .await;
         if fault.is_caused_by_client() {
             self.requeue_counted();
         }
         let Self { mut wire, handle, .. } = self;
-        let mut handle = Arc::into_inner(handle).expect("the tasks of the methods have ended");
-        match fault {
-            // The answer tells the client that its exclusive queues are gone and its messages are back.
-            // Discarded: if the socket breaks meanwhile, the end of the session is submitted all the same.
-            Fault::ClosedByClient => drop(wire.during(handle.close()).await),
-            Fault::Refused(_) => wait::at_most(RELEASE_WITHIN, handle.close()).await,
-            Fault::Broken(_) => {}
-        }
-        drop(handle);
+        end_session(&mut wire, handle, &fault).await;
         wire.close(fault).await;
     }
 
@@ -116,7 +101,8 @@ impl Connection {
             .channels
             .values()
             .flat_map(|channel| channel.unacked.values().filter_map(Held::token));
-        let settlements = tokens.map(|token| self.settlement(token, Decision::Requeue(Requeue::Close)));
+        let settlements =
+            tokens.map(|token| settlement(&self.handle, token, Decision::Requeue(Requeue::Close)));
         let counted: Vec<_> = settlements
             .filter(|settlement| settlement.verdict != Verdict::Release)
             .collect();
@@ -133,7 +119,7 @@ impl Connection {
         let mut waiting = self.wire.socket.control().account().charge(Use::Work, 0);
         let mut has_input_ended = false;
         loop {
-            self.ack_deliveries(Progress::Safe);
+            self.settlements.ack_deliveries(&self.wire, Progress::Safe);
             self.answer_publishes(false).await?;
             self.finish_methods()?;
             while !self.wire.socket.is_output_full()
@@ -147,10 +133,7 @@ impl Connection {
             self.deliver()?;
             self.wire.socket.retained = self.retained_bytes();
             waiting.set(self.running.bytes());
-            if self.settle_at.is_none_or(|at| at <= Instant::now()) {
-                self.flush_settlements();
-            }
-            let settle_at = self.settle_at;
+            self.settlements.flush_if_due(&self.handle);
             let (has_in_flight, is_idle) = (!self.in_flight.is_empty(), self.running.is_idle());
             let may_read = self.in_flight.len() < IN_FLIGHT_MAX
                 && self.running.may_read()
@@ -161,10 +144,9 @@ impl Connection {
                 () = wait_for_answer(&mut self.in_flight, are_channels_apart), if has_in_flight => {}
                 () = self.running.wait(), if !is_idle => {}
                 () = self.streams.wait() => {}
-                () = self.auto_acks.wait() => {}
+                () = self.settlements.wait() => {}
                 () = self.timeout_timer.wait() => self.stop_timed_out_consumers(),
                 () = self.handle.wait_for_event_before(can_deliver, &self.starting) => {}
-                Some(()) = async { tokio::time::sleep_until(settle_at?).await; Some(()) } => {}
                 stepped = self.wire.step(may_read) => match stepped {
                     // What the client has sent before is still carried out. The next read then fails again.
                     Err(Fault::Broken(_)) if may_read && !is_idle => has_input_ended = true,
@@ -314,7 +296,7 @@ impl Connection {
     fn on_channel_method(&mut self, id: u16, method: &channel::AMQPMethod) -> Result<()> {
         match method {
             channel::AMQPMethod::Close(_) => {
-                self.withdraw_auto_acks(id)?;
+                self.channel(id)?.unsent = self.settlements.withdraw_auto_acks(&self.wire, id);
                 self.release_channel(id, move |connection| connection.confirm_close(id))?;
             }
             channel::AMQPMethod::Flow(channel::Flow { active: true }) => self
@@ -398,7 +380,7 @@ impl Connection {
         let fatal = |error: BrokerError| Fault::from(error).fatal();
         let cancel = async move |handle: Arc<Handle>| handle.cancel(&consumers).await.map_err(fatal);
         self.wait_for(id, cancel, move |connection, unsent| {
-            let requeue = |token| connection.settlement(token, Decision::Requeue(Requeue::Close));
+            let requeue = |token| settlement(&connection.handle, token, Decision::Requeue(Requeue::Close));
             let mut released = Vec::from_iter(unacked.values().filter_map(Held::token).map(requeue));
             let unpassed = unsent?.into_iter().map(|(_, leased)| leased.token);
             released.extend(
@@ -430,8 +412,19 @@ impl Connection {
     }
 
     pub(crate) fn flush_settlements(&mut self) {
-        self.settle_at = None;
-        self.handle.settle(&std::mem::take(&mut self.settlements));
+        self.settlements.flush(&self.handle);
+    }
+}
+
+/// Ends the broker's side of a connection whose tasks have ended.
+pub(crate) async fn end_session(wire: &mut Wire, handle: Arc<Handle>, fault: &Fault) {
+    let mut handle = Arc::into_inner(handle).expect("the tasks of the connection have ended");
+    match fault {
+        // The answer tells the client that its exclusive queues are gone and its messages are back.
+        // Discarded: if the socket breaks meanwhile, the end of the session is submitted all the same.
+        Fault::ClosedByClient => drop(wire.during(handle.close()).await),
+        Fault::Refused(_) => wait::at_most(RELEASE_WITHIN, handle.close()).await,
+        Fault::Broken(_) => {}
     }
 }
 

@@ -11,22 +11,20 @@ use quorate_node::activity::Count;
 use quorate_node::connection::{ChannelConsumer, Connection as Handle};
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
-use quorate_node::types::{
-    CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settings, Settlement, Token, Verdict,
-};
-use quorate_rabbitmq::arguments::{self, CONSUMER_TIMEOUT};
+use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, QueueName, Settings, Settlement};
+use quorate_rabbitmq::arguments;
 use quorate_rabbitmq::requeue::Requeue;
 use quorate_rabbitmq::streams;
 use quorate_rabbitmq::table::json_object;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::auto_ack::{AUTO_ACK_WITHIN, AutoAck, NEXT_GET_WITHIN};
 use crate::channel::{Held, Mode};
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, Result};
 use crate::properties::{self, Outbound};
+use crate::settlements::{AUTO_ACK_WITHIN, AutoAck, Decision, NEXT_GET_WITHIN, settlement};
 use crate::stream::{self, Reading};
-use crate::timeout::Timeout;
+use crate::timeout::{self, Timeout};
 use crate::topology::{REPLY_TO, Scope, count, random_name};
 
 /// A consumer without acks is acked for as its deliveries are sent. This many may be on their way to the network.
@@ -61,14 +59,6 @@ impl Consumer {
             false => self.sliding_credit.unwrap_or(self.prefetch.into()),
         }
     }
-}
-
-/// What a client says of a delivery.
-#[derive(Clone, Copy)]
-pub(crate) enum Decision {
-    Ack,
-    Discard,
-    Requeue(Requeue),
 }
 
 impl Connection {
@@ -108,11 +98,11 @@ impl Connection {
         let (mut settled, mut offsets) = (Vec::new(), Vec::new());
         for (tag, held) in self.take_settled(id, tag, multiple)? {
             match held {
-                Held::Lease(token) => settled.push((tag, self.settlement(token, decision))),
+                Held::Lease(token) => settled.push((tag, settlement(&self.handle, token, decision))),
                 Held::Offset(sent) => offsets.push((tag, sent, decision)),
             }
         }
-        self.settle_at = None;
+        self.settlements.settle_at = None;
         match &mut self.channel(id)?.mode {
             Mode::Transaction(transaction) => {
                 transaction.settlements.extend(settled);
@@ -123,6 +113,7 @@ impl Connection {
                     .counter()
                     .acks(settled.iter().map(|(_, settlement)| settlement));
                 self.settlements
+                    .ready
                     .extend(settled.into_iter().map(|(_, settlement)| settlement));
                 for (_, sent, decision) in offsets {
                     self.settle_offset(sent, decision);
@@ -132,20 +123,6 @@ impl Connection {
         Ok(())
     }
 
-    pub(crate) fn settlement(&self, token: Token, decision: Decision) -> Settlement {
-        let verdict = match decision {
-            Decision::Ack => Verdict::Ack,
-            Decision::Discard => Verdict::DeadLetter {
-                reason: String::new(),
-            },
-            Decision::Requeue(how) => (self
-                .handle
-                .settings_of_lease(token, |settings| how.verdict(settings)))
-            .unwrap_or(Verdict::Release),
-        };
-        Settlement { token, verdict }
-    }
-
     fn recover(&mut self, id: u16, requeue: bool, nowait: bool) -> Result<()> {
         if !requeue {
             return Err(Code::NotImplemented.because("requeue=false"));
@@ -153,7 +130,11 @@ impl Connection {
         for (_, held) in self.take_settled(id, 0, true)? {
             match held {
                 Held::Lease(token) => {
-                    (self.settlements).push(self.settlement(token, Decision::Requeue(Requeue::Recover)));
+                    (self.settlements.ready).push(settlement(
+                        &self.handle,
+                        token,
+                        Decision::Requeue(Requeue::Recover),
+                    ));
                 }
                 Held::Offset(sent) => self.settle_offset(sent, Decision::Requeue(Requeue::Recover)),
             }
@@ -258,21 +239,8 @@ impl Connection {
             .transpose()?;
         let scope = self.scope(id)?;
         let queue = scope.named_queue(reply_queue.as_ref().unwrap_or(&consume.queue))?;
-        let timeout_of_queue = || {
-            self.handle.queue_settings(&queue, |settings| {
-                let argument = settings.arguments.get(CONSUMER_TIMEOUT);
-                let declared = argument.and_then(|ms| ms.parse().ok()).map(Millis);
-                declared
-                    .into_iter()
-                    .chain(settings.consumer_timeout)
-                    .filter(|timeout| *timeout > Millis(0))
-                    .min()
-            })
-        };
-        let lease = timeout
-            .or_else(|| timeout_of_queue()?)
-            .or(Some(self.consumer_timeout))
-            .filter(|lease| *lease > Millis(0) && !no_ack && !is_stream);
+        let lease = timeout::lease(&self.handle, &queue, timeout, self.consumer_timeout)
+            .filter(|_| !no_ack && !is_stream);
         let prefetch = self.channel(id)?.prefetch;
         let mut state = Consumer {
             channel: id,
@@ -398,13 +366,16 @@ impl Connection {
                     Ok(None) => {}
                     Err(_) => connection
                         .settlements
+                        .ready
                         .extend(unsent.by_ref().map(|(_, leased)| release(leased))),
                 }
                 connection.finish_cancel(id, consumer, unsent, cancel)
             });
             return Ok(());
         }
-        self.settlements.extend(unsent.map(|(_, leased)| release(leased)));
+        self.settlements
+            .ready
+            .extend(unsent.map(|(_, leased)| release(leased)));
         self.flush_settlements();
         self.forget_consumer(consumer)?;
         self.confirm_cancel(id, cancel);
@@ -475,7 +446,10 @@ impl Connection {
                     token: leased.token,
                     delay: Some(NEXT_GET_WITHIN),
                 };
-                connection.auto_acks.push(&connection.wire.socket, ack);
+                connection
+                    .settlements
+                    .auto_acks
+                    .push(&connection.wire.socket, ack);
             }
             Ok(())
         });
@@ -588,7 +562,7 @@ impl Connection {
                 token: leased.token,
                 delay: may_delay_ack.then_some(AUTO_ACK_WITHIN),
             };
-            self.auto_acks.push(&self.wire.socket, ack);
+            self.settlements.auto_acks.push(&self.wire.socket, ack);
         }
         Ok(())
     }
@@ -637,14 +611,15 @@ impl ContentReader {
     }
 }
 
-async fn declare_reply_queue(scope: &Scope, name: &QueueName) -> Result<()> {
+/// Declares an exclusive queue that ends with its consumer.
+pub(crate) async fn declare_reply_queue(scope: &Scope, name: &QueueName) -> Result<()> {
     let flags = queue::Declare {
         exclusive: true,
         auto_delete: true,
         ..queue::Declare::default()
     };
     let settings = arguments::queue_settings(&scope.handle.client().vhost, &FieldTable::default())?;
-    scope.ensure_queue(name, &flags, settings).await
+    scope.ensure_queue(name, &flags, settings).await.map(drop)
 }
 
 fn listed_arguments(arguments: &FieldTable) -> String {

@@ -9,6 +9,8 @@ use quorate_node::{BrokerError, Class, Reason};
 use quorate_rabbitmq::arguments::Invalid;
 use quorate_rabbitmq::table::short;
 
+use crate::v1::{RESOURCE_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS};
+
 pub(crate) type Result<T, E = Fault> = std::result::Result<T, E>;
 
 #[derive(Debug)]
@@ -21,7 +23,7 @@ pub(crate) enum Fault {
     ClosedByClient,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Refusal {
     pub(crate) code: Code,
     pub(crate) text: String,
@@ -29,6 +31,10 @@ pub(crate) struct Refusal {
     pub(crate) is_fatal: bool,
     /// The method that caused it; zeros if none did.
     pub(crate) method: MethodId,
+    /// A shard is unavailable, so a retry may succeed.
+    pub(crate) is_outage: bool,
+    /// Its error condition in AMQP 1.0, if that does not follow from the code.
+    pub(crate) condition: Option<&'static str>,
 }
 
 /// Class id and method id.
@@ -95,6 +101,8 @@ impl Code {
             text: without_tokens(&text.to_string()),
             is_fatal: !(400..500).contains(&(self as u16)),
             method: (0, 0),
+            is_outage: false,
+            condition: None,
         })
     }
 }
@@ -125,6 +133,23 @@ impl Fault {
         self
     }
 
+    /// The same, with this error condition in AMQP 1.0.
+    pub(crate) fn with_condition(mut self, condition: &'static str) -> Self {
+        if let Self::Refused(refusal) = &mut self {
+            refusal.condition = Some(condition);
+        }
+        self
+    }
+
+    /// The node closes a connection.
+    pub(crate) fn forced(reason: Reason, text: impl Display) -> Self {
+        let fault = Code::ConnectionForced.because(text);
+        match reason.class() {
+            Class::Unauthenticated | Class::Denied => fault.with_condition(UNAUTHORIZED_ACCESS),
+            _ => fault,
+        }
+    }
+
     /// Names the method that caused it, unless one is named.
     pub(crate) fn at(mut self, method: MethodId) -> Self {
         if let Self::Refused(refusal) = &mut self
@@ -151,12 +176,13 @@ impl From<Invalid> for Fault {
 impl From<BrokerError> for Fault {
     fn from(error: BrokerError) -> Self {
         // It closes only the channel. Clients retry after this code, and take 404 to mean that the queue is gone.
-        let code = match error.is_limited_to_shard() {
+        let is_outage = error.is_limited_to_shard();
+        let code = match is_outage {
             true => Code::ResourceLocked,
             false => Code::of(error.reason()),
         };
         // Client libraries look for RabbitMQ's words in these.
-        match &error {
+        let mut fault = match &error {
             BrokerError::Rejected(Rejection::QueueNotFound(name)) => {
                 code.because(format_args!("no queue '{name}' in vhost '{}'", name.vhost()))
             }
@@ -170,12 +196,19 @@ impl From<BrokerError> for Fault {
                 code.because(inequivalent("exchange", exchange, exchange.vhost(), differing))
             }
             // A revoked login ends the connection, not one channel.
-            BrokerError::LoginRefused(_) => Code::ConnectionForced.because(error),
+            BrokerError::LoginRefused(_) => Self::forced(error.reason(), error),
+            BrokerError::Rejected(Rejection::LimitExceeded(_)) => {
+                code.because(error).with_condition(RESOURCE_LIMIT_EXCEEDED)
+            }
             BrokerError::Unknown(why) | BrokerError::UnknownInShard(why) => {
                 code.because(format_args!("the outcome is unknown: {why}"))
             }
             _ => code.because(error),
+        };
+        if let Self::Refused(refusal) = &mut fault {
+            refusal.is_outage = is_outage;
         }
+        fault
     }
 }
 

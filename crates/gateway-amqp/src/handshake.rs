@@ -12,16 +12,18 @@ use quorate_node::connection::{Connection as Handle, Handshake};
 use quorate_node::types::{Rejection, Secret, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::table::{as_str, field, json_object, short, string, table};
+use tokio::time::Instant;
 
 use crate::error::{Code, Fault, Result};
 use crate::frame::{self, Payload};
+use crate::v1::UNAUTHORIZED_ACCESS;
 use crate::wire::{FRAME_MAX, FRAME_MIN, Wire};
 
 const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
 /// As AMQP 0-9 wrote it; some clients of 0-9-1 still do.
 const OLD_PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x01\x01\x00\x09";
 /// Longer than a login waits for a leader, so that the client gets that error.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(15);
+pub(crate) const HANDSHAKE_WITHIN: Duration = Duration::from_secs(15);
 
 const CHANNEL_MAX: u16 = 2047;
 const CAPABILITIES: [&str; 9] = [
@@ -62,13 +64,20 @@ struct ClientProperties {
     understands_refusal: bool,
 }
 
-pub(crate) async fn run(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
-    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker, heartbeat_seconds)).await;
-    opened.unwrap_or(Err(Fault::Broken("the handshake took too long")))
+/// The protocol that a client has asked for.
+pub(crate) enum Version {
+    V091,
+    V1,
 }
 
-async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
-    read_protocol_header(wire).await?;
+/// Ends a part of the handshake at its deadline.
+pub(crate) async fn before<T>(deadline: Instant, part: impl Future<Output = Result<T>>) -> Result<T> {
+    let done = tokio::time::timeout_at(deadline, part).await;
+    done.unwrap_or(Err(Fault::Broken("the handshake took too long")))
+}
+
+/// What follows the protocol header of 0-9-1.
+pub(crate) async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
     wire.send(0, AMQPMethod::Start(start(broker.certificate_name().is_some())));
     let AMQPMethod::StartOk(mut start_ok) = next_method(wire)
         .await
@@ -96,33 +105,17 @@ async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Resul
     let AMQPMethod::Open(open) = next_method(wire).await? else {
         return Err(unexpected("open"));
     };
-    let connected = async {
-        // `amqp://host/` names the empty vhost, and people mean the default one.
-        let vhost = match open.virtual_host.as_str() {
-            "" => VhostName::default(),
-            name => VhostName::new(name).map_err(|error| Code::NotAllowed.because(error))?,
-        };
-        let name = client.name.as_deref().or(client.product.as_deref());
-        let name = short(name.unwrap_or_default()).into();
-        let handle = match wire.during(Handle::open(&broker, vhost, name)).await? {
-            Err(
-                error @ (BrokerError::AccessRefused(_) | BrokerError::Rejected(Rejection::LimitExceeded(_))),
-            ) => return Err(Code::NotAllowed.because(error)),
-            connected => connected?,
-        };
-        handle.set_handshake(Handshake {
-            auth_mechanism: start_ok.mechanism.to_string(),
-            heartbeat: Duration::from_secs(tuned.heartbeat.into()),
-            frame_max: tuned.frame_max,
-            channel_max: tuned.channel_max,
-            client_properties: client.json,
-        });
-        // A passive declare must find them.
-        wire.during(broker.declare_standard_exchanges(&handle.client().vhost))
-            .await??;
-        Ok(handle)
+    let name = client.name.as_deref().or(client.product.as_deref());
+    let handshake = Handshake {
+        protocol: None,
+        auth_mechanism: start_ok.mechanism.to_string(),
+        heartbeat: Duration::from_secs(tuned.heartbeat.into()),
+        frame_max: tuned.frame_max,
+        channel_max: tuned.channel_max,
+        client_properties: client.json,
     };
-    let handle = connected.await.map_err(|fault: Fault| fault.at((10, 40)))?;
+    let connected = connect(wire, &broker, open.virtual_host.as_str(), name, handshake);
+    let handle = connected.await.map_err(|fault| fault.at((10, 40)))?;
     wire.send(0, AMQPMethod::OpenOk(OpenOk {}));
     let peer = Peer {
         channel_max: tuned.channel_max,
@@ -133,13 +126,49 @@ async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Resul
     Ok(Opened { handle, peer })
 }
 
-async fn read_protocol_header(wire: &mut Wire) -> Result<()> {
+/// Opens the broker's side of a connection, for the user of `broker`. `name` is the client's own name for it.
+pub(crate) async fn connect(
+    wire: &mut Wire,
+    broker: &Broker,
+    vhost: &str,
+    name: Option<&str>,
+    handshake: Handshake,
+) -> Result<Handle> {
+    // `amqp://host/` names the empty vhost, and people mean the default one.
+    let vhost = match vhost {
+        "" => VhostName::default(),
+        name => VhostName::new(name).map_err(|error| Code::NotAllowed.because(error))?,
+    };
+    let name = short(name.unwrap_or_default()).into();
+    let handle = match wire.during(Handle::open(broker, vhost, name)).await? {
+        Err(error @ (BrokerError::AccessRefused(_) | BrokerError::Rejected(Rejection::VhostNotFound(_)))) => {
+            return Err(Code::NotAllowed
+                .because(error)
+                .with_condition(UNAUTHORIZED_ACCESS));
+        }
+        Err(error @ BrokerError::Rejected(Rejection::LimitExceeded(_))) => {
+            return Err(Code::NotAllowed.because(error));
+        }
+        connected => connected?,
+    };
+    handle.set_handshake(handshake);
+    // A passive declare must find them.
+    wire.during(broker.declare_standard_exchanges(&handle.client().vhost))
+        .await??;
+    Ok(handle)
+}
+
+/// Takes the header of 0-9-1, and leaves one of 1.0 in the input.
+pub(crate) async fn read_protocol_header(wire: &mut Wire) -> Result<Version> {
     while wire.socket.input.len() < PROTOCOL_HEADER.len() {
         wire.step(true).await?;
     }
     if wire.socket.input.starts_with(PROTOCOL_HEADER) || wire.socket.input.starts_with(OLD_PROTOCOL_HEADER) {
         wire.socket.input.advance(PROTOCOL_HEADER.len());
-        return Ok(());
+        return Ok(Version::V091);
+    }
+    if let [b'A', b'M', b'Q', b'P', _, 1, 0, 0, ..] = wire.socket.input[..] {
+        return Ok(Version::V1);
     }
     let starts_with = |starts: &[&str]| {
         starts
@@ -152,7 +181,7 @@ async fn read_protocol_header(wire: &mut Wire) -> Result<()> {
         _ if starts_with(&["GET ", "POST ", "PUT ", "HEAD ", "DELETE ", "OPTIONS "]) => {
             "an HTTP request; health and metrics are on the HTTP port"
         }
-        _ if starts_with(&["AMQP"]) => "another version of AMQP; only 0-9-1 is served",
+        _ if starts_with(&["AMQP"]) => "another version of AMQP; only 0-9-1 and 1.0 are served",
         _ => "bytes that are not AMQP",
     };
     tracing::warn!(client = %wire.address, "the AMQP port received {what}");
@@ -209,7 +238,19 @@ async fn login(
             );
         }
     };
-    let logged_in = wire.during(broker.login(&credentials)).await?;
+    match wire.during(authenticate(broker, &credentials)).await? {
+        Err(BrokerError::LoginRefused(why)) if client.understands_refusal => Err(Code::AccessRefused
+            .because(format_args!(
+                "Login was refused using authentication mechanism {mechanism}: {why}"
+            ))),
+        Err(BrokerError::LoginRefused(_)) => Err(Fault::Broken("the login was refused")),
+        result => Ok(result?),
+    }
+}
+
+/// Logs a user in, and counts the result.
+pub(crate) async fn authenticate(broker: &Broker, credentials: &Credentials) -> Result<Broker, BrokerError> {
+    let logged_in = broker.login(credentials).await;
     let logged_in = logged_in.and_then(|broker| match broker.user() {
         Some(_) => Ok(broker),
         None => Err(BrokerError::LoginRefused(
@@ -221,18 +262,11 @@ async fn login(
         .counter()
         .add(Count::LoginsAccepted, logged_in.is_ok().into());
     broker.counter().add(Count::LoginsRefused, is_refused.into());
-    match logged_in {
-        Err(BrokerError::LoginRefused(why)) if client.understands_refusal => Err(Code::AccessRefused
-            .because(format_args!(
-                "Login was refused using authentication mechanism {mechanism}: {why}"
-            ))),
-        Err(BrokerError::LoginRefused(_)) => Err(Fault::Broken("the login was refused")),
-        result => Ok(result?),
-    }
+    logged_in
 }
 
 /// RFC 4616: an identity to act as, which is ignored, the user and the password.
-fn plain(response: &[u8]) -> Option<(String, Vec<u8>)> {
+pub(crate) fn plain(response: &[u8]) -> Option<(String, Vec<u8>)> {
     let mut parts = response.splitn(3, |byte| *byte == 0).skip(1);
     Some((
         str::from_utf8(parts.next()?).ok()?.to_owned(),

@@ -1,4 +1,4 @@
-//! AMQP 0-9-1, as RabbitMQ speaks it.
+//! AMQP 0-9-1, as RabbitMQ speaks it. The module `v1` serves AMQP 1.0 on the same port.
 //!
 //! Each connection is one task over a [`quorate_node::connection::Connection`], which takes its commands to the leader
 //! in order and across leader changes. Publishes and acks are pipelined. Any other method waits for the publishes of
@@ -16,7 +16,7 @@
 //! | `publish` | publishes, confirms, returns |
 //! | `transaction` | `tx.select`, commits, rollbacks |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
-//! | `auto_ack` | automatic acks |
+//! | `settlements` | the settlements that wait for a command, and automatic acks |
 //! | `timeout` | consumer timeouts |
 //! | `stream` | the consumers of streams |
 //! | `properties` | message properties, in and out |
@@ -27,7 +27,6 @@
 // The futures of a connection are nested more deeply than the compiler allows by default.
 #![recursion_limit = "256"]
 
-mod auto_ack;
 mod channel;
 mod connection;
 mod consume;
@@ -37,10 +36,12 @@ mod handshake;
 mod properties;
 mod publish;
 mod running;
+mod settlements;
 mod stream;
 mod timeout;
 mod topology;
 mod transaction;
+mod v1;
 mod wire;
 
 use quorate_node::Broker;
@@ -50,6 +51,7 @@ use quorate_node::types::Millis;
 pub use quorate_rabbitmq::message::stored_routing;
 
 use crate::connection::Connection;
+use crate::handshake::{HANDSHAKE_WITHIN, Version, before};
 use crate::wire::Wire;
 
 /// The handshake has a time limit of its own. The refusal is `connection.close` with 530.
@@ -77,7 +79,19 @@ pub fn serve(listener: Listener, config: Config, broker: Broker, shutdown: Task)
 /// Serves one client. [`serve`] calls it for each, and so does a simulator with its own sockets.
 pub async fn serve_connection(broker: Broker, socket: Socket, config: Config) {
     let mut wire = Wire::new(socket);
-    match Box::pin(handshake::run(&mut wire, &broker, config.heartbeat_seconds)).await {
+    let deadline = tokio::time::Instant::now() + HANDSHAKE_WITHIN;
+    let opened = match before(deadline, handshake::read_protocol_header(&mut wire)).await {
+        Ok(Version::V091) => {
+            Box::pin(before(
+                deadline,
+                handshake::open(&mut wire, &broker, config.heartbeat_seconds),
+            ))
+            .await
+        }
+        Ok(Version::V1) => return Box::pin(v1::serve(wire, &broker, config, deadline)).await,
+        Err(fault) => Err(fault),
+    };
+    match opened {
         Ok(opened) => Box::pin(Connection::new(wire, opened, config.consumer_timeout).run()).await,
         Err(fault) => wire.close(fault).await,
     }

@@ -8,7 +8,9 @@ use crate::error::{Code, Fault};
 impl From<Error> for Fault {
     fn from(error: Error) -> Self {
         match error {
-            Error::Invalid(_) | Error::HeadersTooLarge(_) => Code::PreconditionFailed.because(error),
+            Error::Invalid(_) | Error::ForeignUser(_) | Error::HeadersTooLarge(_) => {
+                Code::PreconditionFailed.because(error)
+            }
             Error::Malformed | Error::NestedTooDeeply => Code::FrameError.because(error),
         }
     }

@@ -23,6 +23,7 @@ use crate::connection::{Connection, check};
 use crate::error::{Code, Fault, Result};
 use crate::frame::{self, BASIC_PUBLISH};
 use crate::properties::{self, Inbound, PropertyList};
+use crate::wire::Wire;
 
 /// The bounds of the bytes of one connection's messages that are half received or wait for `tx.commit`. Between them, the limit is
 /// the budget of all connections. The least has room for a full transaction and a message.
@@ -33,11 +34,12 @@ const PUBLISH_BYTES: usize = 512;
 
 /// A publish that waits for its answer.
 pub(crate) struct InFlight {
-    channel: u16,
-    /// In confirm mode.
-    number: Option<u64>,
+    /// In AMQP 1.0, the number of its link.
+    pub(crate) channel: u16,
+    /// In confirm mode. In AMQP 1.0, the id of an unsettled delivery.
+    pub(crate) number: Option<u64>,
     /// None if it went straight to a queue.
-    exchange: Option<ExchangeName>,
+    pub(crate) exchange: Option<ExchangeName>,
     returnable: Option<Box<Returnable>>,
     pending: Pending,
     /// The command has a copy of them if an exchange may read them.
@@ -60,6 +62,24 @@ struct Confirms {
 }
 
 impl InFlight {
+    pub(crate) fn new(
+        channel: u16,
+        number: Option<u64>,
+        exchange: Option<ExchangeName>,
+        pending: Pending,
+        headers: Option<Charge>,
+    ) -> Self {
+        Self {
+            channel,
+            number,
+            exchange,
+            returnable: None,
+            pending,
+            _headers: headers,
+            answer: None,
+        }
+    }
+
     /// Cancel-safe.
     pub(crate) async fn wait(&mut self) {
         if self.answer.is_none() {
@@ -67,7 +87,7 @@ impl InFlight {
         }
     }
 
-    fn take_answer(&mut self) -> Option<Result<Reply, BrokerError>> {
+    pub(crate) fn take_answer(&mut self) -> Option<Result<Reply, BrokerError>> {
         self.answer.take().or_else(|| self.pending.try_take())
     }
 }
@@ -128,7 +148,6 @@ impl Connection {
     }
 
     pub(crate) async fn on_header(&mut self, id: u16, payload: Bytes) -> Result<()> {
-        let budget = self.handle.limits().connection_bytes;
         if self
             .channel(id)?
             .incoming
@@ -150,10 +169,7 @@ impl Connection {
         // It waits for its body, and a slice would keep its whole read buffer.
         let encoded = Bytes::copy_from_slice(&encoded);
         let header = Header { body_bytes, encoded };
-        let (bytes, limit) = (
-            header.bytes(),
-            budget.clamp(BUFFERED_BYTES_MIN, BUFFERED_BYTES_MAX),
-        );
+        let (bytes, limit) = (header.bytes(), buffered_bytes_max(&self.handle));
         if self.buffered_bytes + self.running.bytes() + bytes > limit {
             Box::pin(self.finish_all_methods()).await?;
         }
@@ -240,7 +256,9 @@ impl Connection {
         if inbound.is_err() {
             // As in RabbitMQ, a refusal of the exchange comes before a refusal of the properties.
             let name = exchanges::name(&self.handle.client().vhost, method.exchange.as_str())?;
-            let checked = check(&self.handle, |handle| check_exchange(handle, &name, &method));
+            let checked = check(&self.handle, |handle| {
+                check_exchange(handle, &name, method.routing_key.as_str())
+            });
             Box::pin(self.wire.during(checked)).await??;
         }
         let Inbound {
@@ -248,7 +266,16 @@ impl Connection {
             extra_keys,
         } = inbound?;
         let headers_bytes = publication.headers_memory_bytes();
-        let target = self.target(&method, extra_keys, is_transactional).await?;
+        let (exchange, key) = (method.exchange.as_str(), method.routing_key.as_str());
+        let target = target(
+            &mut self.wire,
+            &self.handle,
+            exchange,
+            key,
+            extra_keys,
+            is_transactional,
+        )
+        .await?;
         let content = &mut publication.content;
         if is_transactional || method.mandatory {
             // They are kept for long, and a slice would keep its whole buffer.
@@ -295,46 +322,10 @@ impl Connection {
         }
         self.channel(id)?.unanswered += 1;
         self.in_flight.push_back(InFlight {
-            _headers: decoded,
-            channel: id,
-            number,
-            exchange,
             returnable,
-            pending,
-            answer: None,
+            ..InFlight::new(id, number, exchange, pending, decoded)
         });
         Ok(())
-    }
-
-    async fn target(
-        &mut self,
-        method: &basic::Publish,
-        extra_keys: Vec<String>,
-        is_transactional: bool,
-    ) -> Result<Target> {
-        // The short way for the default exchange. A missing queue would refuse a whole transaction.
-        if method.exchange.as_str().is_empty()
-            && extra_keys.is_empty()
-            && !is_transactional
-            && let Ok(queue) = self.handle.queue_name(method.routing_key.as_str())
-        {
-            return Ok(Target::Queue(queue));
-        }
-        let name = exchanges::name(&self.handle.client().vhost, method.exchange.as_str())?;
-        let exists = check(&self.handle, |handle| match handle.exchange(&name) {
-            None => check_exchange(handle, &name, method),
-            // The command is authorized as a whole.
-            Some(_) => Ok(()),
-        });
-        self.wire.during(exists).await??;
-        Ok(if extra_keys.is_empty() {
-            Target::Exchange {
-                name,
-                mandatory: false,
-            }
-        } else {
-            Target::ExchangeWithKeys { name, extra_keys }
-        })
     }
 
     /// Sends the confirms and returns of the publishes that are answered. With `all`, waits until every one is.
@@ -477,9 +468,48 @@ impl Connection {
     }
 }
 
+/// The most bytes of a connection's messages that are half received or wait for a commit.
+pub(crate) fn buffered_bytes_max(handle: &Handle) -> usize {
+    (handle.limits().connection_bytes).clamp(BUFFERED_BYTES_MIN, BUFFERED_BYTES_MAX)
+}
+
+/// Where a publish goes. The empty exchange is the default one.
+pub(crate) async fn target(
+    wire: &mut Wire,
+    handle: &Handle,
+    exchange: &str,
+    routing_key: &str,
+    extra_keys: Vec<String>,
+    is_transactional: bool,
+) -> Result<Target> {
+    // The short way for the default exchange. A missing queue would refuse a whole transaction.
+    if exchange.is_empty()
+        && extra_keys.is_empty()
+        && !is_transactional
+        && let Ok(queue) = handle.queue_name(routing_key)
+    {
+        return Ok(Target::Queue(queue));
+    }
+    let name = exchanges::name(&handle.client().vhost, exchange)?;
+    let exists = check(handle, |handle| match handle.exchange(&name) {
+        None => check_exchange(handle, &name, routing_key),
+        // The command is authorized as a whole.
+        Some(_) => Ok(()),
+    });
+    wire.during(exists).await??;
+    Ok(if extra_keys.is_empty() {
+        Target::Exchange {
+            name,
+            mandatory: false,
+        }
+    } else {
+        Target::ExchangeWithKeys { name, extra_keys }
+    })
+}
+
 /// A user who may not write to an exchange does not learn whether it exists.
-fn check_exchange(handle: &Handle, name: &ExchangeName, method: &basic::Publish) -> Result<()> {
-    handle.check_may_write(name, method.routing_key.as_str())?;
+pub(crate) fn check_exchange(handle: &Handle, name: &ExchangeName, routing_key: &str) -> Result<()> {
+    handle.check_may_write(name, routing_key)?;
     match handle.exchange(name) {
         None => Err(BrokerError::from(Rejection::ExchangeNotFound(name.clone())).into()),
         Some(_) => Ok(()),

@@ -21,8 +21,8 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use crate::channel::{Channel, Held};
 use crate::connection::Connection;
-use crate::consume::Decision;
 use crate::error::{Code, Fault, Result};
+use crate::settlements::Decision;
 
 /// The reads of a connection's stream consumers, and their turns.
 #[derive(Default)]
@@ -277,6 +277,6 @@ impl Drop for Reading {
 }
 
 /// The stream is deleted, or the user may not read it any more. Any other failure ends the connection.
-fn cancels(error: &BrokerError) -> bool {
+pub(crate) fn cancels(error: &BrokerError) -> bool {
     matches!(error.reason().class(), Class::NotFound | Class::Denied)
 }

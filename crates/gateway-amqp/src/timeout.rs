@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
+use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{ConsumerId, Leased, Millis, QueueName, Settlement};
+use quorate_rabbitmq::arguments::CONSUMER_TIMEOUT;
 use tokio::time::{Instant, Sleep};
 
 use crate::channel::Held;
@@ -30,6 +32,26 @@ pub(crate) struct Timeout {
 /// Fires no later than the first deadline of a connection's consumers that are not stopped.
 #[derive(Default)]
 pub(crate) struct Timer(Option<Pin<Box<Sleep>>>);
+
+/// How long a consumer's leases last: its own timeout, or else its queue's, or else the listener's. None = until the connection ends.
+pub(crate) fn lease(
+    handle: &Handle,
+    queue: &QueueName,
+    own: Option<Millis>,
+    of_listener: Millis,
+) -> Option<Millis> {
+    let of_queue = || {
+        handle.queue_settings(queue, |settings| {
+            let argument = settings.arguments.get(CONSUMER_TIMEOUT);
+            // Discarded: the declare has checked it.
+            let declared = argument.and_then(|ms| ms.parse().ok()).map(Millis);
+            let timeouts = declared.into_iter().chain(settings.consumer_timeout);
+            timeouts.filter(|timeout| *timeout > Millis(0)).min()
+        })
+    };
+    let lease = own.or_else(|| of_queue()?).unwrap_or(of_listener);
+    (lease > Millis(0)).then_some(lease)
+}
 
 impl Timeout {
     pub(crate) fn new(lease: Millis, queue: QueueName) -> Box<Self> {
@@ -101,8 +123,8 @@ impl Connection {
             true => self.handle.set_credit(id, 0),
             false => self.stop_timed_out_consumers(),
         }
-        self.settle_at = None;
-        self.settlements.push(Settlement::release(leased.token));
+        self.settlements.settle_at = None;
+        self.settlements.ready.push(Settlement::release(leased.token));
         true
     }
 

@@ -88,6 +88,14 @@ impl Connection {
 }
 
 impl Scope {
+    /// For a caller without a channel, to which an empty queue name stands for no queue.
+    pub(crate) fn new(handle: Arc<Handle>) -> Self {
+        Self {
+            handle,
+            last_queue: None,
+        }
+    }
+
     pub(crate) async fn on_exchange_method(self, method: exchange::AMQPMethod) -> Result<AMQPClass> {
         use exchange::AMQPMethod as Exchange;
         Ok(AMQPClass::Exchange(match method {
@@ -96,18 +104,7 @@ impl Scope {
                 Exchange::DeclareOk(exchange::DeclareOk {})
             }
             Exchange::Delete(delete) => {
-                let name = self.named_exchange(&delete.exchange)?;
-                if name.as_str().starts_with(RESERVED_PREFIX) {
-                    return Err(reserved("exchange", &name));
-                }
-                let command = match delete.if_unused {
-                    true => Command::DeleteExchangeIfNoSource { name },
-                    if_unused => Command::DeleteExchange { name, if_unused },
-                };
-                match self.handle.execute(command).await {
-                    Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeNotFound(_))) => {}
-                    Err(error) => return Err(error.into()),
-                }
+                self.delete_exchange(&delete.exchange, delete.if_unused).await?;
                 Exchange::DeleteOk(exchange::DeleteOk {})
             }
             Exchange::Bind(bind) => {
@@ -138,7 +135,23 @@ impl Scope {
         }))
     }
 
-    async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<()> {
+    pub(crate) async fn delete_exchange(&self, name: &ShortString, if_unused: bool) -> Result<()> {
+        let name = self.named_exchange(name)?;
+        if name.as_str().starts_with(RESERVED_PREFIX) {
+            return Err(reserved("exchange", &name));
+        }
+        let command = match if_unused {
+            true => Command::DeleteExchangeIfNoSource { name },
+            if_unused => Command::DeleteExchange { name, if_unused },
+        };
+        match self.handle.execute(command).await {
+            Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeNotFound(_))) => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn declare_exchange(&self, declare: &exchange::Declare) -> Result<()> {
         let name = self.named_exchange(&declare.exchange)?;
         // RabbitMQ refuses a passive declare of the default exchange like any other.
         if declare.passive && name.as_str() != DEFAULT_EXCHANGE {
@@ -174,11 +187,11 @@ impl Scope {
     }
 
     /// The empty name is the default exchange.
-    fn named_exchange(&self, name: &ShortString) -> Result<ExchangeName> {
+    pub(crate) fn named_exchange(&self, name: &ShortString) -> Result<ExchangeName> {
         Ok(exchanges::name(&self.handle.client().vhost, &stripped(name))?)
     }
 
-    async fn bind(
+    pub(crate) async fn bind(
         &self,
         command: fn(Binding) -> Command,
         source: &ShortString,
@@ -218,7 +231,7 @@ impl Scope {
         use queue::AMQPMethod as Queue;
         Ok(AMQPClass::Queue(match method {
             Queue::Declare(declare) => {
-                let declared = self.declare_queue(&declare).await?;
+                let (declared, _) = self.declare_queue(&declare).await?;
                 Queue::DeclareOk(declared)
             }
             Queue::Bind(bind) => {
@@ -234,17 +247,7 @@ impl Scope {
                 Queue::UnbindOk(queue::UnbindOk {})
             }
             Queue::Purge(purge) => {
-                let name = self.named_queue(&purge.queue)?;
-                let message_count = removed(
-                    &self
-                        .handle
-                        .execute(Command::PurgeQueue {
-                            name,
-                            states: PurgeStates::WAITING,
-                        })
-                        .await
-                        .map_err(Fault::of_take)?,
-                );
+                let message_count = self.purge_queue(&purge.queue).await?;
                 Queue::PurgeOk(queue::PurgeOk { message_count })
             }
             Queue::Delete(queue::Delete {
@@ -261,8 +264,18 @@ impl Scope {
         }))
     }
 
+    pub(crate) async fn purge_queue(&self, name: &ShortString) -> Result<u32> {
+        let purge = Command::PurgeQueue {
+            name: self.named_queue(name)?,
+            states: PurgeStates::WAITING,
+        };
+        Ok(removed(
+            &self.handle.execute(purge).await.map_err(Fault::of_take)?,
+        ))
+    }
+
     /// As in RabbitMQ, a stream is deleted whatever the conditions, and reports no messages.
-    async fn delete_queue(&self, name: QueueName, if_empty: bool, if_unused: bool) -> Result<u32> {
+    pub(crate) async fn delete_queue(&self, name: QueueName, if_empty: bool, if_unused: bool) -> Result<u32> {
         // A node that lags must not drop the conditions for a newer queue of that name.
         if self.is_stream(&name)
             || self.handle.queue_settings(&name, |_| ()).is_none() && (if_empty || if_unused)
@@ -286,14 +299,16 @@ impl Scope {
         self.handle.queue_settings(name, Settings::is_stream) == Some(true)
     }
 
-    async fn declare_queue(&self, declare: &queue::Declare) -> Result<queue::DeclareOk> {
+    /// Also returns whether it has created the queue.
+    pub(crate) async fn declare_queue(&self, declare: &queue::Declare) -> Result<(queue::DeclareOk, bool)> {
         let (queue, is_generated) = match stripped(&declare.queue).as_str() {
             REPLY_TO => {
-                return Ok(queue::DeclareOk {
+                let declared = queue::DeclareOk {
                     queue: declare.queue.clone(),
                     message_count: 0,
                     consumer_count: 1,
-                });
+                };
+                return Ok((declared, false));
             }
             "" if declare.passive => return Err(Code::NotFound.because("no queue ''")),
             "" => (random_name("amq.gen-"), true),
@@ -347,13 +362,12 @@ impl Scope {
                 };
                 check(&self.handle, |handle| Ok(handle.authorize(&plain)?)).await?;
             }
-            self.ensure_queue(&name, declare, settings?).await?;
+            let is_new = self.ensure_queue(&name, declare, settings?).await?;
             // Discarded: the queue has no counts only if it was deleted meanwhile.
-            return Ok(declare_ok(
-                self.handle.queue_counts(&name).await.unwrap_or_default(),
-            ));
+            let counts = self.handle.queue_counts(&name).await.unwrap_or_default();
+            return Ok((declare_ok(counts), is_new));
         }
-        Ok(declare_ok(self.handle.known_queue_counts(&name).await?))
+        Ok((declare_ok(self.handle.known_queue_counts(&name).await?), false))
     }
 
     /// The inner error is a refusal of the flags or the arguments.
@@ -389,13 +403,13 @@ impl Scope {
         ))
     }
 
-    /// Declares a queue with the flags of a method.
+    /// Declares a queue with the flags of a method. Returns whether it is new.
     pub(crate) async fn ensure_queue(
         &self,
         name: &QueueName,
         flags: &queue::Declare,
         settings: SettingsPatch,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let settings = SettingsPatch {
             owner: Some(None),
             // As in RabbitMQ, an exclusive queue is never durable, so a redeclare may change that flag.
@@ -403,7 +417,7 @@ impl Scope {
             auto_delete: Some(flags.auto_delete),
             ..settings
         };
-        match flags.exclusive {
+        let declared = match flags.exclusive {
             true => {
                 self.handle
                     .declare_exclusive_queue(name.clone(), settings)
@@ -411,7 +425,7 @@ impl Scope {
             }
             false => self.handle.declare_queue(name.clone(), settings).await?,
         };
-        Ok(())
+        Ok(declared == Reply::Declared { created: true })
     }
 
     /// With an empty queue name, an empty key stands for the last declared queue too.

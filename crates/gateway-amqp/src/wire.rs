@@ -15,7 +15,7 @@ use quorate_rabbitmq::table::short;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::error::{Code, Fault, Result};
+use crate::error::{Fault, Result};
 use crate::frame::{self, Frame, Payload};
 
 /// The largest frame during the handshake, and the least that a client may ask for.
@@ -25,14 +25,18 @@ pub(crate) const FRAME_MAX: u32 = 128 * 1024;
 /// The timer ticks twice in a heartbeat interval, and a client may be silent for two intervals.
 const SILENT_TICKS_MAX: u32 = 4;
 /// How often a blocked connection is sent a heartbeat, whatever was negotiated.
-const PROBE_BLOCKED_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const PROBE_BLOCKED_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Wire {
     pub(crate) address: SocketAddr,
     pub(crate) socket: Buffered,
-    frame_max: usize,
+    /// Of the frames that it reads.
+    pub(crate) frame_max: usize,
+    /// Appends the protocol's heartbeat frame.
+    pub(crate) put_heartbeat: fn(&mut Vec<u8>),
     heartbeat: Option<Interval>,
     silent_ticks: u32,
+    silent_ticks_max: u32,
     has_written: bool,
     availability: Option<watch::Receiver<Availability>>,
     /// The client understands `connection.blocked`, and has published.
@@ -70,7 +74,9 @@ impl Wire {
             socket: Buffered::new(socket),
             frame_max: LOGIN_BYTES_MAX,
             heartbeat: None,
+            put_heartbeat: frame::put_heartbeat,
             silent_ticks: 0,
+            silent_ticks_max: 0,
             has_written: false,
             availability: None,
             reports_blocked: false,
@@ -81,15 +87,27 @@ impl Wire {
     /// Takes what was negotiated. A heartbeat of 0 seconds is none.
     pub(crate) fn tune(&mut self, frame_max: u32, heartbeat_seconds: u16) {
         self.frame_max = frame_max as usize;
-        self.heartbeat = (heartbeat_seconds > 0).then(|| {
-            let period = Duration::from_secs(heartbeat_seconds.into()) / 2;
-            self.socket
-                .control()
-                .allow_silence(period * (SILENT_TICKS_MAX + 1));
-            let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + period, period);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            ticks
-        });
+        if heartbeat_seconds > 0 {
+            self.start_heartbeats(
+                Duration::from_secs(heartbeat_seconds.into()) / 2,
+                Some(SILENT_TICKS_MAX),
+            );
+        }
+    }
+
+    /// Sends a heartbeat after each tick without output. The client may be silent for this many ticks, or without a limit.
+    pub(crate) fn start_heartbeats(&mut self, tick: Duration, silent_ticks_max: Option<u32>) {
+        if let Some(ticks) = silent_ticks_max {
+            self.socket.control().allow_silence(tick * (ticks + 1));
+        }
+        let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + tick, tick);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        (self.heartbeat, self.silent_ticks_max) = (Some(ticks), silent_ticks_max.unwrap_or(u32::MAX));
+    }
+
+    /// For a connection that is closing: no heartbeat and no change of availability ends a wait.
+    pub(crate) fn stop_watching(&mut self) {
+        (self.availability, self.heartbeat) = (None, None);
     }
 
     pub(crate) fn follow(&mut self, availability: Option<watch::Receiver<Availability>>) {
@@ -157,7 +175,7 @@ impl Wire {
             // The end of a client's input may wait behind what it has sent. Its machine answers a frame with a reset instead.
             match tokio::time::timeout(PROBE_BLOCKED_EVERY, self.step(false)).await {
                 Ok(stepped) => stepped?,
-                Err(_) if self.socket.output.is_empty() => frame::put_heartbeat(&mut self.socket.output),
+                Err(_) if self.socket.output.is_empty() => (self.put_heartbeat)(&mut self.socket.output),
                 Err(_) => {}
             }
         }
@@ -193,11 +211,11 @@ impl Wire {
 
     fn tick(&mut self, is_reading: bool) -> Result<()> {
         if !std::mem::take(&mut self.has_written) && self.socket.output.is_empty() {
-            frame::put_heartbeat(&mut self.socket.output);
+            (self.put_heartbeat)(&mut self.socket.output);
         }
         // A client whose output is full is not read, and counts as silent.
         self.silent_ticks += u32::from(is_reading || self.socket.is_output_full());
-        if self.silent_ticks > SILENT_TICKS_MAX {
+        if self.silent_ticks > self.silent_ticks_max {
             return Err(Fault::Broken("the client missed its heartbeats"));
         }
         Ok(())
@@ -206,7 +224,7 @@ impl Wire {
     /// Tells the client of a change. True: the connection is blocked.
     fn check_availability(&mut self) -> Result<bool> {
         let reason = match self.availability.as_ref().map(|now| now.borrow().clone()) {
-            Some(Availability::Closed(_, why)) => return Err(Code::ConnectionForced.because(why)),
+            Some(Availability::Closed(reason, why)) => return Err(Fault::forced(reason, why)),
             Some(Availability::Blocked(why)) => Some(why),
             Some(Availability::Open) | None => None,
         };
@@ -245,7 +263,7 @@ impl Wire {
                 );
             }
         }
-        (self.availability, self.heartbeat) = (None, None);
+        self.stop_watching();
         quorate_node::wait::at_most(CLOSE_WITHIN, async {
             // A socket that is closed with unread input is reset, and the client may never see the reason.
             if awaits_answer {

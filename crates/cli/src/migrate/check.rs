@@ -94,7 +94,11 @@ pub(super) async fn broker(
     let mut protocols = BTreeMap::<&str, u64>::new();
     for connection in connections.iter().filter(|it| selection.includes(it)) {
         // Shovels and federation links inside RabbitMQ are `Direct 0-9-1`, and the import names them.
-        let is_served = |protocol: &&str| protocol.contains(" 0-9") || protocol.contains(" 0-8");
+        let is_served = |protocol: &&str| {
+            [" 0-9", " 0-8", "AMQP 1-0", "AMQP 1.0"]
+                .iter()
+                .any(|served| protocol.contains(served))
+        };
         if let Some(protocol) = connection["protocol"].as_str().filter(|it| !is_served(it)) {
             *protocols.entry(protocol).or_default() += 1;
         }

@@ -128,7 +128,11 @@ fn json(connection: &ConnectionInfo) -> Value {
         "user": connection.user,
         "user_provided_name": connection.name,
         "type": "network",
-        "protocol": if connection.protocol == "amqp" { "AMQP 0-9-1" } else { &connection.protocol },
+        "protocol": match connection.protocol.as_str() {
+            "amqp" => "AMQP 0-9-1",
+            "amqp1" => "AMQP 1-0",
+            other => other,
+        },
         "state": if connection.blocked.is_some() { "blocked" } else { "running" },
         "connected_at": connection.connected_at_ms,
         "host": host,

@@ -65,7 +65,7 @@ pub(super) async fn protocol_listener(call: &Call) -> Answer {
     let active: Vec<_> = nodes::listeners(call).map(|(protocol, _)| protocol).collect();
     let asked = call.parameter("protocols").to_lowercase();
     let asked = asked.split(',').map(|protocol| match protocol {
-        "amqp091" | "amqp0-9-1" | "amqp0.9.1" => "amqp",
+        "amqp091" | "amqp0-9-1" | "amqp0.9.1" | "amqp10" | "amqp1.0" | "amqp1-0" => "amqp",
         "amqps" => "amqp/ssl",
         "prometheus" => "http/prometheus",
         other => other,

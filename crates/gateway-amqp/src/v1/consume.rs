@@ -1,0 +1,482 @@
+//! The links on which the node sends: their credit, their drains, and their deliveries.
+//!
+//! A consumer of a queue asks the broker for as many messages as its credit and its session's window allow. A delivery uses credit when its
+//! first transfer is sent. One that then finds none is released.
+
+use bytes::Buf as _;
+use fe2o3_amqp_types::definitions::Handle as LinkHandle;
+use fe2o3_amqp_types::performatives::Transfer;
+use quorate_node::activity::Count;
+use quorate_node::broker::Unsettled;
+use quorate_node::connection::ChannelConsumer;
+use quorate_node::content::Content;
+use quorate_node::session::Event;
+use quorate_node::types::{Leased, QueueId, QueueName, Settlement, Token};
+use quorate_rabbitmq::amqp1::Encoded;
+use quorate_rabbitmq::table::short;
+
+use super::connection::Connection;
+use super::error::{MESSAGE_SIZE_EXCEEDED, RESOURCE_DELETED, RESOURCE_LIMIT_EXCEEDED, refuse, violation};
+use super::frame::{self, Layer};
+use super::link::{Ending, LinkId, Role, Running};
+use super::stream::Reading;
+use crate::channel::UNACKED_MAX;
+use crate::error::Result;
+use crate::settlements::{AUTO_ACK_WITHIN, AutoAck};
+
+/// A consumer asks the broker for at most this many messages beyond those written to its socket, so one that stops reading does not take
+/// the whole queue.
+pub(super) const CREDIT_AHEAD: u32 = 512;
+/// An upper bound of the bytes of a transfer's frame before its payload.
+const TRANSFER_BYTES_MAX: usize = 64;
+
+pub(super) struct Consumer {
+    pub(super) queue: QueueName,
+    /// Its deliveries are sent settled, and acked for it.
+    pub(super) is_settled: bool,
+    message_bytes_max: Option<u64>,
+    /// The further deliveries that the broker was asked for.
+    asked: u32,
+    /// Its deliveries that wait for the session's window, and have used no credit.
+    queued: u32,
+    drain: Drain,
+    /// Tells the current drain from one that was replaced when its task had already ended.
+    drain_number: u64,
+    /// Set if its queue is a stream.
+    pub(super) reading: Option<Reading>,
+}
+
+enum Drain {
+    None,
+    Running {
+        _task: Running,
+    },
+    /// It is answered when the messages that it found are sent.
+    Found,
+}
+
+/// A message on its way to the socket.
+pub(super) struct Delivery {
+    link: LinkId,
+    message: Encoded,
+    held: Held,
+    /// Its automatic ack may wait for another command.
+    may_delay_ack: bool,
+    /// Set once its first transfer is sent.
+    id: Option<u32>,
+    sent_bytes: usize,
+}
+
+/// What a delivery stands for.
+pub(super) enum Held {
+    Lease(Token),
+    /// A message of this stream. A named reader's stored offset stays before it until it is settled.
+    Offset(QueueId, Option<Unsettled>),
+    /// The reply to a management request.
+    Reply,
+}
+
+impl Consumer {
+    pub(super) fn new(
+        queue: QueueName,
+        is_settled: bool,
+        message_bytes_max: Option<u64>,
+        reading: Option<Reading>,
+    ) -> Self {
+        Self {
+            queue,
+            is_settled,
+            message_bytes_max,
+            asked: 0,
+            queued: 0,
+            drain: Drain::None,
+            drain_number: 0,
+            reading,
+        }
+    }
+
+    pub(super) fn is_of_stream(&self) -> bool {
+        self.reading.is_some()
+    }
+
+    /// Each flow of the client replaces the drain of an earlier one.
+    pub(super) fn restart_drain(&mut self) {
+        // A drain that has just ended has set the broker's credit to zero, so the next request must not be left out.
+        if matches!(
+            std::mem::replace(&mut self.drain, Drain::None),
+            Drain::Running { .. }
+        ) && !self.is_of_stream()
+        {
+            self.asked = u32::MAX;
+        }
+        self.drain_number += 1;
+    }
+}
+
+impl Delivery {
+    pub(super) fn new(link: LinkId, message: Encoded, held: Held) -> Self {
+        Self {
+            link,
+            message,
+            held,
+            may_delay_ack: false,
+            id: None,
+            sent_bytes: 0,
+        }
+    }
+
+    /// The next part of its message, of at most these bytes.
+    fn payload(&self, bytes_max: usize) -> [&[u8]; 3] {
+        let (mut skipped, mut left) = (self.sent_bytes, bytes_max);
+        [&self.message.head[..], &self.message.body, &self.message.footer].map(|mut part| {
+            let before = skipped.min(part.len());
+            part.advance(before);
+            let part = &part[..left.min(part.len())];
+            (skipped, left) = (skipped - before, left - part.len());
+            part
+        })
+    }
+}
+
+impl Connection {
+    /// Passes on what the broker has for the consumers, and follows the changes of links, while the output buffer has space. Queues and
+    /// streams take turns.
+    pub(super) fn serve_links(&mut self) -> Result<()> {
+        loop {
+            let mut has_passed = false;
+            for _ in 0..CREDIT_AHEAD / 4 {
+                let Some(event) = self.can_deliver().then(|| self.handle.next_event()).flatten() else {
+                    break;
+                };
+                self.pass_event(event)?;
+                has_passed = true;
+            }
+            for id in std::mem::take(&mut self.changed) {
+                self.serve_link(id)?;
+            }
+            if !has_passed && self.changed.is_empty() || !self.can_deliver() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// A link that has more to send stays [changed](Self::changed).
+    fn serve_link(&mut self, id: LinkId) -> Result<()> {
+        let Some(link) = self.links.get(&id).filter(|link| link.ending.is_none()) else {
+            return Ok(());
+        };
+        match &link.role {
+            Role::None => return Ok(()),
+            Role::Publisher(_) => return self.grant_credit(id),
+            Role::Replies(_) => self.send_replies(id)?,
+            Role::Consumer(consumer) if consumer.is_of_stream() => self.deliver_from_stream(id)?,
+            Role::Consumer(_) => self.ask_broker(id),
+        }
+        self.answer_flow(id);
+        Ok(())
+    }
+
+    fn ask_broker(&mut self, id: LinkId) {
+        let wanted = self.wanted(id).min(CREDIT_AHEAD);
+        let Some(consumer) = self
+            .consumer(id)
+            .filter(|consumer| !matches!(consumer.drain, Drain::Found))
+        else {
+            return;
+        };
+        // With ample credit, it asks in steps.
+        if wanted < consumer.asked || wanted > consumer.asked && consumer.asked <= CREDIT_AHEAD * 3 / 4 {
+            consumer.asked = wanted;
+            self.handle.set_link_credit(id.consumer(), wanted);
+        }
+    }
+
+    /// The further messages that a link can send without waiting, if each fits one frame.
+    pub(super) fn wanted(&self, id: LinkId) -> u32 {
+        let link = &self.links[&id];
+        let queued = match &link.role {
+            Role::Consumer(consumer) => consumer.queued,
+            _ => 0,
+        };
+        link.credit
+            .saturating_sub(queued)
+            .min(self.sessions[&link.session].remote_window)
+    }
+
+    /// Starts or answers a drain, and answers an echo. An answer follows the link's deliveries.
+    fn answer_flow(&mut self, id: LinkId) {
+        let link = self.links.get_mut(&id).expect("the caller saw it");
+        if link.ending.is_some() {
+            return;
+        }
+        let is_sent = !self.sessions[&link.session]
+            .queued
+            .iter()
+            .any(|delivery| delivery.link == id);
+        let is_drained = match &mut link.role {
+            Role::Consumer(consumer) if link.is_draining && link.credit > 0 => match consumer.drain {
+                Drain::None => return self.start_drain(id),
+                Drain::Running { .. } => false,
+                Drain::Found => consumer.reading.as_ref().is_none_or(Reading::is_drained),
+            },
+            _ => link.is_draining,
+        };
+        if is_drained && is_sent {
+            link.delivery_count = link.delivery_count.wrapping_add(std::mem::take(&mut link.credit));
+            if let Role::Consumer(consumer) = &mut link.role {
+                consumer.restart_drain();
+            }
+            link.wants_flow = true;
+            self.changed.insert(id);
+        }
+        if link.wants_flow && is_sent {
+            self.send_flow(id);
+        }
+    }
+
+    fn start_drain(&mut self, id: LinkId) {
+        let consumer = self.consumer(id).expect("the caller saw it");
+        let (number, stream) = (
+            consumer.drain_number,
+            consumer.is_of_stream().then(|| consumer.queue.clone()),
+        );
+        let finish = move |connection: &mut Self, end: Result<Option<u64>>| {
+            let Some(consumer) = connection
+                .consumer(id)
+                .filter(|consumer| consumer.drain_number == number)
+            else {
+                return Ok(());
+            };
+            match (end, &mut consumer.reading) {
+                (Err(fault), _) => return connection.fail_link(id, fault),
+                (Ok(Some(end)), Some(reading)) => reading.drain_to(end),
+                (Ok(_), _) => consumer.asked = 0,
+            }
+            consumer.drain = Drain::Found;
+            connection.changed.insert(id);
+            Ok(())
+        };
+        let _task = match stream {
+            Some(queue) => self.start(
+                Reading::find_end(self.handle.clone(), queue),
+                move |connection, end| finish(connection, end.map(Some)),
+            ),
+            None => self.start(self.handle.drain(id.consumer()), move |connection, ()| {
+                finish(connection, Ok(None))
+            }),
+        };
+        self.consumer(id).expect("the caller saw it").drain = Drain::Running { _task };
+    }
+
+    fn pass_event(&mut self, event: Event) -> Result<()> {
+        match event {
+            Event::Deliver {
+                consumer,
+                leased,
+                content,
+                ..
+            } => self.deliver_lease(LinkId::of_consumer(consumer), &leased, &content),
+            Event::Cancelled { consumer, queue }
+                if self.links.contains_key(&LinkId::of_consumer(consumer)) =>
+            {
+                let deleted = refuse(RESOURCE_DELETED, format_args!("queue '{queue}' was deleted"));
+                self.fail_link(LinkId::of_consumer(consumer), deleted)
+            }
+            Event::Cancelled { .. } => Ok(()),
+        }
+    }
+
+    fn deliver_lease(&mut self, id: LinkId, leased: &Leased, content: &Content) -> Result<()> {
+        let Some(consumer) = self.consumer(id) else {
+            self.withdraw(Held::Lease(leased.token));
+            return Ok(());
+        };
+        consumer.asked = consumer.asked.saturating_sub(1);
+        let is_settled = consumer.is_settled;
+        let needs_details = leased.redelivered || leased.dead_letter.is_some();
+        let details = needs_details
+            .then(|| self.handle.lease_details(leased.token, content))
+            .flatten();
+        let how = if is_settled {
+            Count::DeliveredNoAck
+        } else {
+            Count::Delivered
+        };
+        self.handle.counter().delivery(leased, how);
+        // Discarded: a lease that has ended meanwhile has no details.
+        let message = Encoded::of_lease(leased, content, &details.unwrap_or_default());
+        self.send(Delivery {
+            may_delay_ack: is_settled && self.handle.may_delay_ack(leased, content),
+            ..Delivery::new(id, message, Held::Lease(leased.token))
+        })
+    }
+
+    /// Sends a delivery, as far as the window of its session allows.
+    pub(super) fn send(&mut self, delivery: Delivery) -> Result<()> {
+        let (id, bytes) = (delivery.link, delivery.message.bytes());
+        if let Some(consumer) = self.consumer(id) {
+            if let Some(limit) = consumer.message_bytes_max.filter(|limit| bytes as u64 > *limit) {
+                self.withdraw(delivery.held);
+                let problem =
+                    format!("the next message has {bytes} bytes, and the link's max-message-size is {limit}");
+                return self.fail_link(id, refuse(MESSAGE_SIZE_EXCEEDED, problem));
+            }
+            consumer.queued += 1;
+        }
+        let channel = self.link(id).session;
+        self.queued_bytes += bytes;
+        self.session(channel).queued.push_back(delivery);
+        self.send_queued(channel)
+    }
+
+    pub(super) fn send_queued(&mut self, channel: u16) -> Result<()> {
+        loop {
+            let session = self.sessions.get_mut(&channel).expect("the caller saw it");
+            let Some(delivery) = session.queued.front_mut().filter(|_| session.remote_window > 0) else {
+                return Ok(());
+            };
+            let link = self
+                .links
+                .get_mut(&delivery.link)
+                .expect("a link that ends withdraws its deliveries");
+            let (is_first, mut is_settled) = (delivery.id.is_none(), true);
+            if let Role::Consumer(consumer) = &mut link.role {
+                consumer.queued -= u32::from(is_first);
+                is_settled = consumer.is_settled;
+            }
+            // A stream or a reply is only sent with credit, which the client may have lowered since. The protocol lets those through.
+            let has_credit = !is_first || link.credit > 0 || !matches!(delivery.held, Held::Lease(_));
+            if has_credit {
+                if is_first {
+                    (link.delivery_count, link.credit) =
+                        (link.delivery_count.wrapping_add(1), link.credit.saturating_sub(1));
+                    delivery.id = Some(session.next_delivery_id);
+                    session.next_delivery_id = session.next_delivery_id.wrapping_add(1);
+                }
+                let payload = delivery.payload(self.frame_max - TRANSFER_BYTES_MAX);
+                let sent_bytes = delivery.sent_bytes + payload.iter().map(|part| part.len()).sum::<usize>();
+                let more = sent_bytes < delivery.message.bytes();
+                let transfer = transfer(link.handle, delivery.id, is_settled, more);
+                frame::put(
+                    &mut self.wire.socket.output,
+                    Layer::Amqp,
+                    channel,
+                    &transfer,
+                    &payload,
+                );
+                delivery.sent_bytes = sent_bytes;
+                (session.next_outgoing_id, session.remote_window) = (
+                    session.next_outgoing_id.wrapping_add(1),
+                    session.remote_window - 1,
+                );
+                if more {
+                    continue;
+                }
+            }
+            let delivery = session.queued.pop_front().expect("it was seen above");
+            self.queued_bytes -= delivery.message.bytes();
+            self.changed.insert(delivery.link);
+            match (delivery.id, delivery.held) {
+                (None, held) => self.withdraw(held),
+                (Some(_), _) if session.unsettled.len() >= UNACKED_MAX => {
+                    let problem = format!("a session has {UNACKED_MAX} unsettled deliveries; settle them");
+                    return Err(violation(RESOURCE_LIMIT_EXCEEDED, problem));
+                }
+                (Some(delivery_id), held) if !is_settled => {
+                    session.unsettled.insert(delivery_id, (delivery.link, held));
+                    session.status.set_unacked(session.unsettled.len());
+                }
+                (Some(_), Held::Lease(token)) => {
+                    let delay = delivery.may_delay_ack.then_some(AUTO_ACK_WITHIN);
+                    self.settlements.auto_acks.push(
+                        &self.wire.socket,
+                        AutoAck {
+                            channel: delivery.link.0,
+                            token,
+                            delay,
+                        },
+                    );
+                }
+                (Some(_), Held::Offset(_, Some(named))) => named.settle(true),
+                (Some(_), Held::Offset(_, None) | Held::Reply) => {}
+            }
+        }
+    }
+
+    /// Gives back the deliveries of a link that ends, as far as they are not sent.
+    pub(super) fn withdraw_deliveries(&mut self, id: LinkId) {
+        let link = self.links.get_mut(&id).expect("the caller saw it");
+        let is_by_client = matches!(link.ending, Some(Ending::ByClient { .. } | Ending::WithSession));
+        if let Role::Consumer(consumer) = &mut link.role
+            && std::mem::take(&mut consumer.asked) > 0
+        {
+            // It would get them again.
+            self.handle.set_link_credit(id.consumer(), 0);
+        }
+        let channel = link.session;
+        let session = self.session(channel);
+        let (own, others): (Vec<_>, Vec<_>) =
+            session.queued.drain(..).partition(|delivery| delivery.link == id);
+        session.queued.extend(others);
+        for delivery in own {
+            self.queued_bytes -= delivery.message.bytes();
+            self.withdraw(delivery.held);
+        }
+        if is_by_client {
+            let unsent = self.settlements.withdraw_auto_acks(&self.wire, id.0);
+            unsent
+                .into_iter()
+                .for_each(|token| self.withdraw(Held::Lease(token)));
+        }
+    }
+
+    /// For a delivery that the client has not seen.
+    fn withdraw(&mut self, held: Held) {
+        if let Held::Lease(token) = held {
+            self.settlements.ready.push(Settlement::release(token));
+            self.settlements.flush(&self.handle);
+        }
+    }
+
+    /// Shows a link's consumer in listings.
+    pub(super) fn list_consumer(&mut self, id: LinkId, name: &str) {
+        let link = &self.links[&id];
+        if let Role::Consumer(consumer) = &link.role {
+            let listed = ChannelConsumer {
+                tag: short(name).into(),
+                queue: consumer.queue.clone(),
+                no_ack: consumer.is_settled,
+                is_exclusive: false,
+                prefetch: 0,
+                arguments: "{}".to_owned(),
+            };
+            self.sessions[&link.session]
+                .status
+                .update(|setup| setup.consumers.insert(id.consumer(), listed));
+        }
+    }
+
+    /// None if the link has no consumer, or is ending.
+    pub(super) fn consumer(&mut self, id: LinkId) -> Option<&mut Consumer> {
+        match &mut self.links.get_mut(&id).filter(|link| link.ending.is_none())?.role {
+            Role::Consumer(consumer) => Some(consumer),
+            _ => None,
+        }
+    }
+}
+
+fn transfer(handle: u32, delivery_id: Option<u32>, is_settled: bool, more: bool) -> Transfer {
+    Transfer {
+        handle: LinkHandle(handle),
+        delivery_id,
+        delivery_tag: delivery_id.map(|id| id.to_be_bytes().to_vec().into()),
+        message_format: Some(0),
+        settled: Some(is_settled),
+        more,
+        rcv_settle_mode: None,
+        state: None,
+        resume: false,
+        aborted: false,
+        batchable: false,
+    }
+}

@@ -1,0 +1,250 @@
+//! The handshake: SASL, and then `open`.
+
+use std::time::Duration;
+
+use bytes::Buf as _;
+use fe2o3_amqp_types::definitions::Fields;
+use fe2o3_amqp_types::performatives::{ChannelMax, MaxFrameSize, Open};
+use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslInit, SaslMechanisms, SaslOutcome, SaslResponse};
+use quorate_node::access::{Credentials, LOGIN_BYTES_MAX, audit_oversized_login};
+use quorate_node::connection::{Connection as Handle, Handshake};
+use quorate_node::types::{GUEST, MachineVersion, Secret};
+use quorate_node::{Broker, BrokerError};
+use quorate_rabbitmq::amqp1::{text, to_table};
+use quorate_rabbitmq::table::json_object;
+use quorate_rabbitmq::{DEFAULT_CLUSTER_NAME, RABBITMQ_VERSION};
+use serde::Serialize;
+use serde_amqp::Value;
+use serde_amqp::primitives::{Array, Symbol};
+
+use super::error::{INVALID_FIELD, UNAUTHORIZED_ACCESS, violation};
+use super::frame::{self, Layer};
+use crate::connection::check;
+use crate::error::{Code, Fault, Result};
+use crate::handshake::{authenticate, connect, plain};
+use crate::wire::{FRAME_MAX, Wire};
+
+const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
+const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
+/// The name in listings.
+const PROTOCOL: &str = "amqp1";
+
+/// The highest channel number of a session.
+pub(super) const CHANNEL_MAX: u16 = 2046;
+/// The least max-frame-size that the protocol allows.
+const FRAME_MIN: u32 = 512;
+/// The most values of a SASL frame, and of `open`.
+const SASL_VALUES_MAX: usize = 8;
+const OPEN_VALUES_MAX: usize = 256;
+/// The least idle timeout that a client may ask for.
+const IDLE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+/// A heartbeat follows a tick without output, so this many ticks in a client's idle timeout leave half of that to spare.
+const TICKS_PER_IDLE_TIMEOUT: u32 = 4;
+
+/// A connection whose handshake is done.
+pub(super) struct Opened {
+    pub(super) handle: Handle,
+    /// The largest frame that is sent.
+    pub(super) frame_max: usize,
+    pub(super) channel_max: u16,
+}
+
+/// Returns the handle of the user, and the mechanism.
+pub(super) async fn log_in(wire: &mut Wire, broker: &Broker) -> Result<(Broker, String)> {
+    exchange_headers(wire, SASL_HEADER).await?;
+    let certificate = broker.certificate_name();
+    let mechanisms = ["PLAIN", "ANONYMOUS"]
+        .into_iter()
+        .chain(certificate.map(|_| "EXTERNAL"));
+    send(
+        wire,
+        &SaslMechanisms {
+            sasl_server_mechanisms: symbols(mechanisms),
+        },
+    );
+    let init: SaslInit = receive(wire).await?;
+    let password = |(user, password)| Credentials::Password(user, Secret(password));
+    let credentials = match (init.mechanism.as_str(), init.initial_response) {
+        ("PLAIN", Some(response)) => plain(&response).map(password),
+        ("PLAIN", None) => {
+            send(
+                wire,
+                &SaslChallenge {
+                    challenge: Vec::new().into(),
+                },
+            );
+            plain(&receive::<SaslResponse>(wire).await?.response).map(password)
+        }
+        // As in RabbitMQ, it stands for the default user with the default password.
+        ("ANONYMOUS", _) => Some(password((GUEST.to_owned(), GUEST.into()))),
+        ("EXTERNAL", _) => certificate.map(|name| Credentials::Certificate(name.to_owned())),
+        _ => None,
+    };
+    let logged_in = match credentials {
+        Some(credentials) => wire.during(authenticate(broker, &credentials)).await?,
+        None => Err(BrokerError::LoginRefused(
+            "the mechanism is not offered, or its response is malformed".into(),
+        )),
+    };
+    let code = match &logged_in {
+        Ok(_) => SaslCode::Ok,
+        Err(BrokerError::LoginRefused(_)) => SaslCode::Auth,
+        Err(_) => SaslCode::SysTemp,
+    };
+    send(
+        wire,
+        &SaslOutcome {
+            code,
+            additional_data: None,
+        },
+    );
+    let broker = logged_in?;
+    exchange_headers(wire, AMQP_HEADER).await?;
+    Ok((broker, init.mechanism.0))
+}
+
+/// Sends `open` also before a refusal, because a close must follow one. It waits for the broker first, so that a client sees the refusal
+/// as it connects.
+pub(super) async fn open(
+    wire: &mut Wire,
+    broker: &Broker,
+    mechanism: String,
+    heartbeat_seconds: u16,
+) -> Result<Opened> {
+    let heartbeat = Duration::from_secs(heartbeat_seconds.into());
+    let opened = accept(wire, broker, mechanism, heartbeat).await;
+    // RabbitMQ only closes the socket then. After a close frame its Python client would connect again for ever, and report nothing.
+    if let Err(Fault::Refused(refusal)) = &opened
+        && refusal.condition == Some(UNAUTHORIZED_ACCESS)
+    {
+        tracing::warn!(client = %wire.address, reason = ?refusal.text, "refusing the vhost of an AMQP 1.0 connection");
+        return Err(Fault::Broken("its vhost was refused"));
+    }
+    // RabbitMQ's clients refuse another product, and choose their features by its version.
+    let properties = [
+        ("product", "RabbitMQ"),
+        ("version", RABBITMQ_VERSION),
+        ("platform", "Quorate"),
+        ("quorate_version", env!("CARGO_PKG_VERSION")),
+    ];
+    let mut properties = Fields::from_iter(properties.map(|(name, value)| (name.into(), value.into())));
+    if opened.is_err() {
+        properties.insert("amqp:connection-establishment-failed".into(), Value::Bool(true));
+    }
+    let open = Open {
+        container_id: DEFAULT_CLUSTER_NAME.to_owned(),
+        hostname: None,
+        max_frame_size: MaxFrameSize(FRAME_MAX),
+        channel_max: ChannelMax(CHANNEL_MAX),
+        idle_time_out: (heartbeat_seconds > 0).then_some(heartbeat.as_millis() as u32 / 2),
+        outgoing_locales: None,
+        incoming_locales: None,
+        offered_capabilities: Some(symbols(["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"])),
+        desired_capabilities: None,
+        properties: Some(properties),
+    };
+    frame::send(wire, 0, &open);
+    opened
+}
+
+pub(super) fn symbols<'a>(names: impl IntoIterator<Item = &'a str>) -> Array<Symbol> {
+    names.into_iter().map(Symbol::from).collect()
+}
+
+async fn accept(wire: &mut Wire, broker: &Broker, mechanism: String, heartbeat: Duration) -> Result<Opened> {
+    let (open, _): (Open, _) = frame::next(wire, Layer::Amqp).await?.decode(OPEN_VALUES_MAX)?;
+    let idle_timeout = open.idle_time_out.filter(|millis| *millis > 0);
+    let idle_timeout = idle_timeout.map(|millis| Duration::from_millis(millis.into()));
+    if open.max_frame_size.0 < FRAME_MIN || idle_timeout.is_some_and(|timeout| timeout < IDLE_TIMEOUT_MIN) {
+        let problem = format!(
+            "max-frame-size is at least {FRAME_MIN}, and idle-time-out at least {IDLE_TIMEOUT_MIN:?}"
+        );
+        return Err(violation(INVALID_FIELD, problem));
+    }
+    let (frame_max, channel_max) = (
+        open.max_frame_size.0.min(FRAME_MAX),
+        open.channel_max.0.min(CHANNEL_MAX),
+    );
+    let properties = open.properties.unwrap_or_default().into_iter();
+    let properties = Vec::from_iter(properties.map(|(name, value)| (Value::Symbol(name), value)));
+    let named = properties
+        .iter()
+        .find(|(name, _)| text(name) == Some("connection_name"));
+    let name = named
+        .and_then(|(_, value)| text(value))
+        .unwrap_or(&open.container_id);
+    let client_properties = json_object(&to_table(properties.iter().map(|(name, value)| (name, value))));
+    let handshake = Handshake {
+        protocol: Some(PROTOCOL),
+        auth_mechanism: mechanism,
+        heartbeat,
+        frame_max,
+        channel_max,
+        client_properties: serde_json::Value::from(client_properties).to_string(),
+    };
+    let vhost = open
+        .hostname
+        .as_deref()
+        .and_then(|name| name.strip_prefix("vhost:"));
+    let handle = connect(wire, broker, vhost.unwrap_or_default(), Some(name), handshake).await?;
+    wire.during(check(&handle, check_version)).await??;
+    wire.frame_max = FRAME_MAX as usize;
+    start_heartbeats(wire, heartbeat, idle_timeout);
+    Ok(Opened {
+        handle,
+        frame_max: frame_max as usize,
+        channel_max,
+    })
+}
+
+fn check_version(handle: &Handle) -> Result<()> {
+    match handle.machine_version() {
+        version if version >= MachineVersion::V6 => Ok(()),
+        version => Err(Code::NotAllowed.because(format_args!(
+            "AMQP 1.0 needs machine version 6, and the cluster has {version}; finish the upgrade of all nodes"
+        ))),
+    }
+}
+
+/// As in 0-9-1, a client may be silent for two heartbeat intervals. A zero `heartbeat` lets it be silent for ever.
+fn start_heartbeats(wire: &mut Wire, heartbeat: Duration, idle_timeout: Option<Duration>) {
+    let own = (!heartbeat.is_zero()).then(|| heartbeat / 2);
+    let ticks = own
+        .into_iter()
+        .chain(idle_timeout.map(|timeout| timeout / TICKS_PER_IDLE_TIMEOUT));
+    if let Some(tick) = ticks.min() {
+        let silent_ticks = (2 * heartbeat).as_millis().div_ceil(tick.as_millis()) as u32;
+        wire.start_heartbeats(tick, own.map(|_| silent_ticks));
+    }
+}
+
+/// Answers the client's header with the expected one, as the protocol asks also if they differ.
+async fn exchange_headers(wire: &mut Wire, expected: &[u8; 8]) -> Result<()> {
+    while wire.socket.input.len() < expected.len() {
+        wire.step(true).await?;
+    }
+    wire.send_bytes(expected);
+    if !wire.socket.input.starts_with(expected) {
+        tracing::warn!(client = %wire.address, "an AMQP 1.0 client must log in with SASL, and then send the protocol header");
+        return Err(Fault::Broken("the protocol header is wrong"));
+    }
+    wire.socket.input.advance(expected.len());
+    Ok(())
+}
+
+fn send(wire: &mut Wire, body: &impl Serialize) {
+    frame::put(&mut wire.socket.output, Layer::Sasl, 0, body, &[]);
+}
+
+async fn receive<T: serde::de::DeserializeOwned>(wire: &mut Wire) -> Result<T> {
+    let frame = frame::next(wire, Layer::Sasl).await.inspect_err(|_| {
+        // A refused frame stays in the input.
+        if (&wire.socket.input[..])
+            .try_get_u32()
+            .is_ok_and(|size| size as usize > LOGIN_BYTES_MAX)
+        {
+            audit_oversized_login(wire.socket.control().origin());
+        }
+    })?;
+    Ok(frame.decode(SASL_VALUES_MAX)?.0)
+}
