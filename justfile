@@ -192,7 +192,7 @@ management:
 cron-oracle SEED="1" COUNT="20000":
     tests/interop/cron-oracle {{SEED}} {{COUNT}}
 
-# Fuzzes each parser for SECONDS, or those named: amqp-tables, definitions, patterns, globs, resp, zmtp, line
+# Fuzzes each parser for SECONDS, or those named: amqp-tables, amqp1-frames, amqp1-messages, definitions, patterns, globs, resp, zmtp, line
 fuzz SECONDS="600" *TARGETS:
     cargo test --workspace --test fuzz -- {{SECONDS}} {{TARGETS}}
 

@@ -76,6 +76,101 @@ pub(crate) fn amqp_table() -> Input {
     damaged(fields(value.boxed()))
 }
 
+/// A performative with any fields. Most are null, or the decoder would refuse the first.
+pub(crate) fn amqp1_performative() -> Input {
+    let field =
+        prop_oneof![4 => Just(vec![0x40]), 2 => Just(vec![0x43]), 1 => Just(vec![0x41]), 2 => amqp1_value()];
+    let required: [(u8, &[&[u8]]); 7] = [
+        (0x10, &[b"\xa1\x01c"]),
+        (0x11, &[b"\x40", b"\x43", b"\x43", b"\x43"]),
+        (0x12, &[b"\xa1\x01n", b"\x43", b"\x41", b"\x40", b"\x40"]),
+        (0x13, &[b"\x43", b"\x43", b"\x43", b"\x43"]),
+        (0x14, &[b"\x43"]),
+        (0x15, &[b"\x41", b"\x43", b"\x40", b"\x41"]),
+        (0x18, &[]),
+    ];
+    let performative =
+        (select(required.to_vec()), vec(field, 0..10)).prop_map(|((code, required), others)| {
+            let fields = Vec::from_iter(required.iter().map(|field| field.to_vec()).chain(others));
+            [vec![0x00, 0x53, code], amqp1_compound(0xd0, &fields)].concat()
+        });
+    damaged(performative.boxed())
+}
+
+pub(crate) fn amqp1_message() -> Input {
+    let list = || vec(amqp1_value(), 0..13).prop_map(|fields| amqp1_compound(0xd0, &fields));
+    let map = |key_code: u8| {
+        let name = prop_oneof![
+            key(),
+            one_of("x-cc x-opt-deaths x-opt-delivery-time x-basic-type", ' ')
+        ];
+        let entry = (name, amqp1_value())
+            .prop_map(move |(name, value)| [amqp1_sized(key_code, name.as_bytes()), value]);
+        vec(entry, 0..4).prop_map(|entries| amqp1_compound(0xd1, &entries.concat()))
+    };
+    let section = |code: u8, value: Input, count_max| {
+        joined(
+            value
+                .prop_map(move |value| [vec![0x00, 0x53, code], value].concat())
+                .boxed(),
+            count_max,
+        )
+    };
+    let data = word().prop_map(|word| amqp1_sized(0xb0, word.as_bytes()));
+    let sections = [
+        section(0x70, list().boxed(), 1),
+        section(0x72, map(0xb3).boxed(), 1),
+        section(0x73, list().boxed(), 1),
+        section(0x74, map(0xb1).boxed(), 1),
+        prop_oneof![section(0x75, data.boxed(), 3), section(0x77, amqp1_value(), 1)].boxed(),
+        section(0x78, map(0xb3).boxed(), 1),
+    ];
+    damaged(sections.prop_map(|sections| sections.concat()).boxed())
+}
+
+fn amqp1_value() -> Input {
+    let fixed = b"\x40\x41\x42\x43\x44\x45\x50\x51\x52\x53\x54\x55\x56\x60\x61\x70\x71\x72\x73\x74\x80\x81\x82\x83\x84\x94\x98";
+    let scalar = prop_oneof![
+        (select(&fixed[..]), number()).prop_map(|(code, number)| {
+            let width = (1 << ((code >> 4) - 4)) / 2;
+            [&[code], &i128::from(number).to_be_bytes()[16 - width..]].concat()
+        }),
+        (select(&[0xb0, 0xb1, 0xb3][..]), word()).prop_map(|(code, word)| amqp1_sized(code, word.as_bytes())),
+    ];
+    let value = scalar.prop_recursive(3, 16, 4, |inner| {
+        // Those of termini, outcomes, errors and filters.
+        let descriptor = select(&[0x28, 0x29, 0x24, 0x25, 0x27, 0x1d, 0x34, 0x01][..]);
+        prop_oneof![
+            (select(&[0xd0, 0xd1][..]), vec(inner.clone(), 0..5))
+                .prop_map(|(code, values)| amqp1_compound(code, &values)),
+            (descriptor, inner.clone()).prop_map(|(code, value)| [vec![0x00, 0x53, code], value].concat()),
+            (inner.clone(), 0..3_u32).prop_map(|(value, count)| {
+                let elements = [
+                    &count.to_be_bytes(),
+                    &value[..1],
+                    &value[1..].repeat(count as usize),
+                ]
+                .concat();
+                amqp1_sized(0xf0, &elements)
+            }),
+            (inner, select(&DEPTHS[..]))
+                .prop_map(|(value, depth)| (0..depth).fold(value, |value, _| amqp1_compound(0xd0, &[value]))),
+        ]
+    });
+    value.boxed()
+}
+
+fn amqp1_sized(code: u8, bytes: &[u8]) -> Vec<u8> {
+    [&[code][..], &(bytes.len() as u32).to_be_bytes(), bytes].concat()
+}
+
+fn amqp1_compound(code: u8, values: &[Vec<u8>]) -> Vec<u8> {
+    amqp1_sized(
+        code,
+        &[&(values.len() as u32).to_be_bytes()[..], &values.concat()].concat(),
+    )
+}
+
 pub(crate) fn definitions() -> Input {
     let value = prop_oneof![
         8 => number().prop_map(Value::from),

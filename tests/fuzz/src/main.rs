@@ -49,8 +49,14 @@ const BATCH: u32 = 100;
 /// A name, the inputs, and the check, which returns whether the parser accepted anything.
 type Target = (&'static str, fn() -> BoxedStrategy<Vec<u8>>, fn(&[u8]) -> bool);
 
-const TARGETS: [Target; 7] = [
+const TARGETS: [Target; 9] = [
     ("amqp-tables", inputs::amqp_table, targets::amqp_table),
+    (
+        "amqp1-frames",
+        inputs::amqp1_performative,
+        targets::amqp1_performative,
+    ),
+    ("amqp1-messages", inputs::amqp1_message, targets::amqp1_message),
     ("definitions", inputs::definitions, targets::definitions),
     ("patterns", inputs::pattern, targets::pattern),
     ("globs", inputs::pattern, targets::glob),

@@ -3,9 +3,13 @@
 use std::fmt::Debug;
 
 use bytes::{Bytes, BytesMut};
+use fe2o3_amqp_types::performatives::Performative;
+use quorate_node::broker::StreamMessage;
 use quorate_node::types::{
-    Binding, Destination, ExchangeKind, ExchangeName, Pattern, QueueName, Settings, UserName, VhostName,
+    Binding, Destination, Details, ExchangeKind, ExchangeName, Pattern, QueueName, Settings, Timestamp,
+    UserName, VhostName,
 };
+use quorate_rabbitmq::amqp1::{Encoded, Item, Sections};
 use quorate_rabbitmq::arguments::{self, ExchangeFlags};
 use quorate_rabbitmq::definitions::reexport;
 use quorate_rabbitmq::table::field_table;
@@ -62,6 +66,52 @@ pub(crate) fn amqp_table(input: &[u8]) -> bool {
         arguments::header_match(&field_table(&shown), Some(kind)).expect("shown arguments are accepted");
         assert_parses(&shown.into());
     }
+    true
+}
+
+/// Whatever the scanner lets through can be decoded without a panic, and encoded again, as the termini of an attach are.
+pub(crate) fn amqp1_performative(input: &[u8]) -> bool {
+    let decoded = Item::take(&mut { input }).and_then(|item| item.decode::<Performative>(input, 2048));
+    let encoded = decoded.map(|performative| serde_amqp::to_vec(&performative).expect("it can be encoded"));
+    encoded.is_ok()
+}
+
+/// A message that is accepted is delivered well-formed, over 1.0 with its body and over 0-9-1 with properties that parse.
+pub(crate) fn amqp1_message(input: &[u8]) -> bool {
+    let Ok(message) = Sections::scan(Bytes::copy_from_slice(input))
+        .and_then(Sections::publishable)
+        .and_then(Sections::decode)
+    else {
+        return false;
+    };
+    let _ = message.body_value();
+    let user = UserName::new("guest").expect("a valid name");
+    let Ok(inbound) = message.inbound(String::new(), &user, || None, || true) else {
+        return false;
+    };
+    let queue = QueueName::new("q").expect("a valid name");
+    let stored = StreamMessage {
+        offset: 0,
+        content_bytes: 0,
+        id: "1-0".parse().expect("a valid id"),
+        details: Details {
+            entered_at: Timestamp(0),
+            published_at: Timestamp(0),
+            deliveries: 0,
+            letter: None,
+        },
+        content: inbound.publication.content,
+    };
+    let encoded = Encoded::of_stream(&queue, &stored);
+    let _ = encoded.fields();
+    assert!(input.ends_with(&encoded.footer) && stored.content.body.ends_with(&encoded.body));
+    let delivered = [&encoded.head[..], &encoded.body, &encoded.footer].concat();
+    Sections::scan(delivered.into())
+        .and_then(Sections::publishable)
+        .and_then(Sections::decode)
+        .expect("a delivery is well-formed");
+    message::to_json(&message::outbound_of_stream(&queue, stored).properties)
+        .expect("converted properties parse");
     true
 }
 
