@@ -1,10 +1,6 @@
 //! The connection: its handshake, and its frames.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
-use std::io;
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use amq_protocol::frame::{AMQPFrame, ProtocolVersion, WriteContext, gen_frame};
@@ -14,13 +10,12 @@ use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRA
 use amq_protocol::protocol::{AMQPClass, channel, parse_class};
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes};
 use quorate_tls::Connector;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
+use tokio::time::timeout;
 
-use crate::{Delivery, Url};
+use crate::socket::Socket;
+use crate::{Delivery, Stream, Url, dial};
 
 /// The longest wait for a connection, and for the reply to a method.
 pub const REPLY_WITHIN: Duration = Duration::from_secs(30);
@@ -37,6 +32,7 @@ const HEAD_BYTES: usize = 7;
 const BASIC_CONTENT: [u8; 4] = [0, 60, 0, 0];
 /// Properties with only `delivery_mode` 2.
 const PERSISTENT: &[u8] = &[0x10, 0, 2];
+const HEARTBEAT: &[u8] = &[FRAME_HEARTBEAT, 0, 0, 0, 0, 0, 0, FRAME_END];
 const NOT_AMQP: &str = "the answer is not AMQP 0-9-1";
 
 /// What a URL does not say.
@@ -54,17 +50,12 @@ pub struct Options {
 
 /// A logged-in connection whose channel 1 is open. It does IO only while one of its methods is awaited.
 pub struct Connection {
-    socket: Box<dyn Stream>,
+    socket: Socket,
     /// Of the frames that it sends.
     channel: u16,
     /// The channel of the last frame that was taken.
     received_on: u16,
-    input: BytesMut,
-    output: Vec<u8>,
-    /// Bytes of `output` that were written.
-    written: usize,
     frame_bytes_max: usize,
-    heartbeats: Option<Interval>,
     /// A delivery whose body is incomplete, with the size of the body once its header has arrived.
     incoming: Option<(Delivery, Option<u64>, Vec<u8>)>,
 }
@@ -93,21 +84,6 @@ pub struct Closed {
 #[error("the broker cancelled the consumer")]
 pub struct Cancelled;
 
-/// A socket, with or without TLS.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for T {}
-
-/// Connects to `host:port`.
-pub async fn dial(address: &str, tls: Option<&Connector>) -> io::Result<Box<dyn Stream>> {
-    let socket = TcpStream::connect(address).await?;
-    socket.set_nodelay(true)?;
-    Ok(match tls {
-        Some(tls) => Box::new(Box::pin(tls.connect(address, socket)).await?),
-        None => Box::new(socket),
-    })
-}
-
 impl Connection {
     /// Connects in plain text, without heartbeats.
     pub async fn open(url: &Url) -> Result<Self> {
@@ -126,14 +102,10 @@ impl Connection {
     /// Logs in on a connected socket, and opens the channel.
     pub async fn open_on(socket: Box<dyn Stream>, url: &Url, options: &Options) -> Result<Self> {
         let mut this = Self {
-            socket,
+            socket: Socket::new(socket),
             channel: 1,
             received_on: 0,
-            input: BytesMut::new(),
-            output: Vec::new(),
-            written: 0,
             frame_bytes_max: FRAME_BYTES_MAX,
-            heartbeats: None,
             incoming: None,
         };
         this.put(&AMQPFrame::ProtocolHeader(ProtocolVersion::amqp_0_9_1()));
@@ -169,12 +141,8 @@ impl Connection {
             frame_max: this.frame_bytes_max.try_into()?,
             heartbeat: options.heartbeat_seconds,
         })));
-        this.heartbeats = (options.heartbeat_seconds > 0).then(|| {
-            let period = Duration::from_secs(options.heartbeat_seconds.into()) / 4;
-            let mut ticks = interval_at(Instant::now() + period, period);
-            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            ticks
-        });
+        let silence_max = Duration::from_secs(options.heartbeat_seconds.into());
+        this.socket.start_heartbeats(silence_max, HEARTBEAT);
         let virtual_host = ShortString::try_new(url.0.vhost.as_str())?;
         this.call(AMQPClass::Connection(Control::Open(connection::Open {
             virtual_host,
@@ -216,17 +184,18 @@ impl Connection {
     }
 
     fn put(&mut self, frame: &AMQPFrame) {
-        let written = gen_frame(frame)(WriteContext::from(std::mem::take(&mut self.output)));
-        self.output = written.expect("memory takes all that is written").write;
+        let written = gen_frame(frame)(WriteContext::from(std::mem::take(&mut self.socket.output)));
+        self.socket.output = written.expect("memory takes all that is written").write;
     }
 
     fn put_parts(&mut self, kind: u8, payload: &[&[u8]]) {
-        self.output.put_u8(kind);
-        self.output.put_u16(self.channel);
-        self.output
+        self.socket.output.put_u8(kind);
+        self.socket.output.put_u16(self.channel);
+        self.socket
+            .output
             .put_u32(payload.iter().map(|part| part.len() as u32).sum());
-        payload.iter().for_each(|part| self.output.put_slice(part));
-        self.output.put_u8(FRAME_END);
+        payload.iter().for_each(|part| self.socket.output.put_slice(part));
+        self.socket.output.put_u8(FRAME_END);
     }
 
     /// Sends a method, and returns the next one that arrives.
@@ -258,37 +227,12 @@ impl Connection {
 
     /// Writes output until some input has been read. Cancel safe.
     pub async fn exchange(&mut self) -> Result<()> {
-        self.input.reserve(FRAME_BYTES_MAX);
-        let read = poll_fn(|context| {
-            let _ = self.poll_flush(context)?;
-            pin!(self.socket.read_buf(&mut self.input)).poll(context)
-        });
-        ensure!(read.await? > 0, "the broker closed the connection");
-        Ok(())
+        self.socket.exchange().await
     }
 
     /// Writes output and heartbeats for as long as it is awaited. It reads nothing, and leaves a failure to the next read.
     pub async fn keep_alive(&mut self) -> Infallible {
-        poll_fn(|context| {
-            let _ = self.poll_flush(context);
-            Poll::Pending
-        })
-        .await
-    }
-
-    fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while (self.heartbeats.as_mut()).is_some_and(|ticks| ticks.poll_tick(context).is_ready()) {
-            self.put(&AMQPFrame::Heartbeat);
-        }
-        while self.written < self.output.len() {
-            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.output[self.written..]))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                bytes => self.written += bytes,
-            }
-        }
-        self.output.clear();
-        self.written = 0;
-        Pin::new(&mut self.socket).poll_flush(context)
+        self.socket.keep_alive().await
     }
 
     /// The next method or delivery that has been read. A [close](Closed) or a cancel by the broker is an error.
@@ -326,18 +270,18 @@ impl Connection {
 
     /// The type and the payload of the next frame.
     fn take_frame(&mut self) -> Result<Option<(u8, Bytes)>> {
-        let Some(&[kind, high, low, ref size @ ..]) = self.input.first_chunk::<HEAD_BYTES>() else {
+        let Some(&[kind, high, low, ref size @ ..]) = self.socket.input.first_chunk::<HEAD_BYTES>() else {
             return Ok(None);
         };
         let size = u32::from_be_bytes(*size) as usize;
         let is_known = matches!(kind, FRAME_METHOD | FRAME_HEADER | FRAME_BODY | FRAME_HEARTBEAT);
         ensure!(is_known && size <= RECEIVED_FRAME_BYTES_MAX, NOT_AMQP);
-        let Some(&end) = self.input.get(HEAD_BYTES + size) else {
+        let Some(&end) = self.socket.input.get(HEAD_BYTES + size) else {
             return Ok(None);
         };
         ensure!(end == FRAME_END, NOT_AMQP);
         self.received_on = u16::from_be_bytes([high, low]);
-        let frame = self.input.split_to(HEAD_BYTES + size + 1).freeze();
+        let frame = self.socket.input.split_to(HEAD_BYTES + size + 1).freeze();
         Ok(Some((kind, frame.slice(HEAD_BYTES..HEAD_BYTES + size))))
     }
 }
