@@ -19,7 +19,7 @@ use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
 use crate::streams;
 use crate::usage::Meter;
-use crate::workload::{Counts, Shape, Target, WINDOW_MAX, Workload};
+use crate::workload::{AmqpVersion, Counts, Shape, Target, WINDOW_MAX, Workload};
 
 /// Polling interval of the counters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -32,9 +32,12 @@ pub struct BenchArgs {
     /// Client addresses of the cluster to measure; without this, three temporary local nodes are started
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub endpoint: Vec<String>,
-    /// Measure any AMQP 0-9-1 broker instead, on a quorum queue; publishers and consumers are spread over the URLs
+    /// Measure any AMQP broker instead, on a quorum queue; publishers and consumers are spread over the URLs
     #[arg(long, value_name = "URL,…", value_delimiter = ',', conflicts_with_all = ["endpoint", "connections"])]
     pub amqp: Vec<String>,
+    /// Publish and consume with this version of AMQP; the queue is always managed over 0-9-1; needs --amqp [default: 0-9-1]
+    #[arg(long, value_name = "VERSION", requires = "amqp", conflicts_with_all = ["endpoint", "connections", "pattern", "timed_url", "stream"])]
+    amqp_version: Option<AmqpVersion>,
     /// Time one step of an application instead, on temporary queues; needs --amqp
     #[arg(long, requires = "amqp", conflicts_with_all = [
         "endpoint", "connections", "publishers", "consumers", "window", "prefetch", "rate", "count", "fill", "drain", "queue", "drain_timeout", "plot",
@@ -140,7 +143,11 @@ pub fn run_amqp<'a>(
     match (args.pattern, args.stream) {
         (Some(pattern), _) => Box::pin(run_pattern(args, pattern, urls, interrupted)),
         (_, Some(messages)) => Box::pin(run_stream(args, messages, urls, interrupted)),
-        _ => run_on(args, Target::Amqp(urls), interrupted),
+        _ => run_on(
+            args,
+            Target::Amqp(urls, args.amqp_version.unwrap_or_default()),
+            interrupted,
+        ),
     }
 }
 
@@ -153,7 +160,7 @@ async fn run_stream(
     let (queues, body) = ([temporary_queue()], vec![0; usize::try_from(args.size.0)?]);
     let measure = async { print_report(args, &streams::measure(&urls, &queues[0], messages, &body).await?) };
     on_queues(
-        &Target::Amqp(urls.clone()),
+        &Target::Amqp(urls.clone(), AmqpVersion::V091),
         (&queues, "stream"),
         true,
         measure,
@@ -189,7 +196,7 @@ async fn run_pattern(
     };
     let measure = async { print_report(args, &run.measure().await?) };
     on_queues(
-        &Target::Amqp(urls.clone()),
+        &Target::Amqp(urls.clone(), AmqpVersion::V091),
         (&queues, patterns::QUEUE_TYPE),
         true,
         measure,
@@ -473,7 +480,7 @@ impl Bench<'_> {
     async fn mark(&self) -> Mark {
         let meter = match self.target {
             Target::Native(clients) => Some(Meter::start(&clients[0]).await),
-            Target::Amqp(_) => None,
+            Target::Amqp(..) => None,
         };
         Mark {
             at: Instant::now(),
@@ -563,6 +570,24 @@ mod tests {
     }
 
     #[test]
+    fn a_version_of_amqp_is_refused_where_it_would_be_ignored() {
+        assert!(parse(&["--amqp-version=1.0", "--amqp=localhost", "--fill=5", "--drain"]).is_ok());
+        assert!(parse(&["--amqp-version=1.0"]).is_err());
+        assert!(parse(&["--amqp-version=1.0", "--endpoint=localhost:1"]).is_err());
+        for other in [
+            "--pattern=confirm",
+            "--timed-url=1",
+            "--stream=5",
+            "--connections=2",
+        ] {
+            assert!(
+                parse(&["--amqp-version=1.0", "--amqp=localhost", other]).is_err(),
+                "{other}"
+            );
+        }
+    }
+
+    #[test]
     fn a_fill_needs_disk_space_for_every_node_unless_it_is_forced() {
         let needed = |arguments: &[&str]| parse(arguments).expect("they go together").disk_needed(3);
         let fill = ["--fill", "1000000", "--size", "2KiB"];
@@ -577,7 +602,7 @@ mod tests {
     async fn an_interrupt_ends_a_declare_that_gets_no_answer() {
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let url = silent.local_addr().expect("it is bound").to_string();
-        let target = super::Target::Amqp(vec![url.parse().expect("it is an address")]);
+        let target = super::Target::Amqp(vec![url.parse().expect("it is an address")], AmqpVersion::V091);
         let interrupted = Box::pin(async move {
             let _connection = silent.accept().await;
             anyhow::anyhow!("interrupted")

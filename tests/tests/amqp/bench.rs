@@ -12,10 +12,17 @@ async fn a_bench_over_amqp_accounts_for_every_message_and_removes_its_queue() ->
     let cluster = AmqpCluster::start(3).await?;
     let urls = cluster.ports.iter().map(|port| format!("127.0.0.1:{port}"));
     let urls = format!("--amqp={}", urls.collect::<Vec<_>>().join(","));
-    for (count, size) in [(2_000, "1KiB"), (20, "300KiB")] {
+    for (version, count, size) in [
+        ("0-9-1", 2_000, "1KiB"),
+        ("0-9-1", 20, "300KiB"),
+        ("1.0", 2_000, "1KiB"),
+        ("1.0", 20, "300KiB"),
+    ] {
         let arguments = [
             "bench",
             &urls,
+            "--amqp-version",
+            version,
             "--json",
             "--size",
             size,

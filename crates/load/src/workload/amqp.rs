@@ -13,7 +13,7 @@ use anyhow::{Result, anyhow, bail};
 use quorate_amqp_client::{Connection, REPLY_WITHIN, Received, Url};
 use tokio::sync::watch;
 
-use super::{Sent, Shared, Source, Stop, stopped};
+use super::{AmqpVersion, Sent, Shared, Source, Stop, amqp1, stopped};
 use crate::ledger::AckOutcome;
 
 const RECONNECT_AFTER: Duration = Duration::from_millis(20);
@@ -82,11 +82,15 @@ async fn call(urls: &[Url], method: queue::AMQPMethod) -> Result<AMQPClass> {
     Ok(reply)
 }
 
-pub(super) async fn publish(urls: Vec<Url>, mut source: Source) {
+pub(super) async fn publish(urls: Vec<Url>, version: AmqpVersion, mut source: Source) {
     let mut failures = 0;
     for url in urls.iter().cycle().skip(source.index) {
         let mut unconfirmed = BTreeMap::new();
-        let Err(error) = publish_to(url, &mut source, &mut unconfirmed).await else {
+        let published = match version {
+            AmqpVersion::V091 => publish_to(url, &mut source, &mut unconfirmed).await,
+            AmqpVersion::V1 => amqp1::publish_to(url, &mut source, &mut unconfirmed).await,
+        };
+        let Err(error) = published else {
             return;
         };
         source.shared.failed("publish", &error);
@@ -149,12 +153,17 @@ async fn publish_to(url: &Url, source: &mut Source, unconfirmed: &mut BTreeMap<u
 
 pub(super) async fn consume(
     urls: Vec<Url>,
+    version: AmqpVersion,
     shared: Arc<Shared>,
     index: usize,
     mut stop: watch::Receiver<Stop>,
 ) {
     for url in urls.iter().cycle().skip(index) {
-        let Err(error) = consume_from(url, &shared, &mut stop).await else {
+        let consumed = match version {
+            AmqpVersion::V091 => consume_from(url, &shared, &mut stop).await,
+            AmqpVersion::V1 => amqp1::consume_from(url, &shared, &mut stop).await,
+        };
+        let Err(error) = consumed else {
             return;
         };
         shared.failed("consume", &error);
@@ -190,12 +199,17 @@ async fn consume_from(url: &Url, shared: &Shared, stop: &mut watch::Receiver<Sto
                 delivery_tag: delivery.delivery_tag,
                 multiple: false,
             })));
-            let (stamp, before) = shared.on_delivered(&delivery.body, "").unzip();
-            if before.is_none_or(|before| before == 0) {
-                shared.on_acked(stamp, AckOutcome::Done);
-            }
+            count_delivery(shared, &delivery.body);
         }
     }
     connection.close().await;
     Ok(())
+}
+
+/// Counts a delivery and its ack.
+pub(super) fn count_delivery(shared: &Shared, body: &[u8]) {
+    let (stamp, before) = shared.on_delivered(body, "").unzip();
+    if before.is_none_or(|before| before == 0) {
+        shared.on_acked(stamp, AckOutcome::Done);
+    }
 }

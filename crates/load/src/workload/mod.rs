@@ -1,9 +1,10 @@
 //! Runs publishers and consumers on one queue.
 //!
 //! Each publisher keeps up to `window` publishes unconfirmed. Each consumer leases up to `prefetch` messages and acks
-//! every one. This file has the pacing and the bookkeeping, and `native` and `amqp` speak the protocols.
+//! every one. This file has the pacing and the bookkeeping, and `native`, `amqp` and `amqp1` speak the protocols.
 
 mod amqp;
+mod amqp1;
 mod native;
 
 use std::fmt::Display;
@@ -63,7 +64,17 @@ pub struct Shape {
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
     Native(Vec<Client>),
-    Amqp(Vec<Url>),
+    Amqp(Vec<Url>, AmqpVersion),
+}
+
+/// The protocol of the publishers and consumers. Queues are always managed over 0-9-1.
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+pub(crate) enum AmqpVersion {
+    #[default]
+    #[value(name = "0-9-1")]
+    V091,
+    #[value(name = "1.0")]
+    V1,
 }
 
 /// A running workload. Dropping it aborts all its tasks.
@@ -198,7 +209,10 @@ impl Workload {
                     let client = clients[index % clients.len()].clone();
                     self.publishers.spawn(native::publish(client, source))
                 }
-                Target::Amqp(urls) => self.publishers.spawn(amqp::publish(urls.clone(), source)),
+                Target::Amqp(urls, version) => {
+                    self.publishers
+                        .spawn(amqp::publish(urls.clone(), *version, source))
+                }
             };
         }
     }
@@ -212,9 +226,10 @@ impl Workload {
                     let client = clients[(shared.shape.publishers + index) % clients.len()].clone();
                     self.consumers.spawn(native::consume(client, shared, index, stop))
                 }
-                Target::Amqp(urls) => self
-                    .consumers
-                    .spawn(amqp::consume(urls.clone(), shared, index, stop)),
+                Target::Amqp(urls, version) => {
+                    self.consumers
+                        .spawn(amqp::consume(urls.clone(), *version, shared, index, stop))
+                }
             };
         }
     }
@@ -333,10 +348,10 @@ impl Workload {
                 Ok(counts.ready + counts.delayed + counts.leased)
             }
             // AMQP does not tell how many messages are unacked.
-            Target::Amqp(_) if idle < REDELIVERY_WITHIN => {
+            Target::Amqp(..) if idle < REDELIVERY_WITHIN => {
                 Ok(target.ready(queue).await?.max(ledger.outstanding()))
             }
-            Target::Amqp(_) => target.ready(queue).await,
+            Target::Amqp(..) => target.ready(queue).await,
         }
     }
 
@@ -362,7 +377,7 @@ impl Target {
     pub(crate) async fn declare(&self, queue: &str, queue_type: &str) -> Result<()> {
         match self {
             Self::Native(clients) => drop(clients[0].declare_queue(queue).max_deliveries(0).send().await?),
-            Self::Amqp(urls) => amqp::declare(urls, queue, queue_type).await?,
+            Self::Amqp(urls, _) => amqp::declare(urls, queue, queue_type).await?,
         }
         Ok(())
     }
@@ -370,14 +385,14 @@ impl Target {
     pub(crate) async fn ready(&self, queue: &str) -> Result<u64> {
         match self {
             Self::Native(clients) => Ok(clients[0].describe_queue(queue).await?.counts.ready),
-            Self::Amqp(urls) => amqp::ready(urls, queue).await,
+            Self::Amqp(urls, _) => amqp::ready(urls, queue).await,
         }
     }
 
     pub(crate) async fn delete(&self, queue: &str) -> Result<()> {
         match self {
             Self::Native(clients) => drop(clients[0].delete_queue(queue).send().await?),
-            Self::Amqp(urls) => amqp::delete(urls, queue).await?,
+            Self::Amqp(urls, _) => amqp::delete(urls, queue).await?,
         }
         Ok(())
     }

@@ -95,6 +95,7 @@ def _pattern(name: str, title: str) -> Row:
 ROWS = (
     MANY_CLIENTS,
     FIXED_RATE,
+    Row("amqp1", "the same over AMQP 1.0", f"{MANY_CLIENTS.options} --amqp-version 1.0", _load),
     Row("16kib", "confirmed/s with 16 KiB, 4 and 4", "--size 16KiB", _load),
     Row("100kib", "confirmed/s with 100 KiB, 4 and 4", "--size 100KiB --window 16 --prefetch 16", _load),
     Row("window-1", "confirmed/s with one in flight each, 4 and 4", "--window 1", _load),
