@@ -109,8 +109,10 @@ pub struct Request {
     pub resumed: bool,
     /// Number of a consumer in its session.
     pub consumer: Option<u32>,
-    /// Most messages that the consumer may hold.
+    /// Most messages that the consumer may hold. Of `set-link-credit`: most leases after `passed`.
     pub credit: u32,
+    /// Of `set-link-credit`: the fence of the last lease that the node has passed on.
+    pub passed: Option<u64>,
     /// The lease that is asked for; absent = that of the queue.
     pub lease_ms: Option<u64>,
     /// Tokens of what was leased at once. What comes later to one that waits is in the events only.
@@ -306,6 +308,8 @@ struct Line {
     resumed: bool,
     consumer: Option<u32>,
     credit: u32,
+    #[serde(deserialize_with = "decimal")]
+    passed: Option<u64>,
     lease_ms: Option<u64>,
     leased: Vec<String>,
     offset_ms: Option<i64>,
@@ -348,6 +352,7 @@ impl From<Line> for Request {
             resumed: line.resumed,
             consumer: line.consumer,
             credit: line.credit,
+            passed: line.passed,
             lease_ms: line.lease_ms,
             leased: line.leased,
             schedule: line.schedule,

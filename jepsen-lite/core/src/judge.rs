@@ -377,7 +377,7 @@ fn of_all_logs(run: &Run) -> [Finding; 2] {
     ]
 }
 
-/// I50 to I52.
+/// I50 to I52, and I55.
 fn of_mixed_features(run: &Run) -> Vec<Finding> {
     let (mixed, streams) = (mixed::Mixed::of(run), streams::Streams::of(run));
     let checks = [
@@ -414,6 +414,11 @@ fn of_mixed_features(run: &Run) -> Vec<Finding> {
         ("I51", "acks take effect", mixed.acks_take_effect()),
         ("I51", "transactions are whole", mixed.transactions_are_whole()),
         ("I52", "connections stay open", mixed.connections_stay_open()),
+        (
+            "I55",
+            "leases keep link credit",
+            mixed::leases_keep_link_credit(&run.audit),
+        ),
     ];
     let findings = checks.map(|(invariant, name, checked)| if_checked(invariant, name, checked));
     findings.into_iter().flatten().collect()

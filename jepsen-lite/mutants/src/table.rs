@@ -478,6 +478,12 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[PROPERTIES],
     },
     Mutant {
+        name: "link-credit-returned",
+        does: "gives a link's credit back when its delivery is settled",
+        breaks: &["I55"],
+        hunts: &[simulation("mixed-link-credit", 10, 240)],
+    },
+    Mutant {
         name: "stream-hides-gap",
         does: "does not tell a reader that retention has overtaken it",
         breaks: &["I47"],

@@ -71,6 +71,7 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I54" => {
             "A stored offset never passes an unacked message, and only the last reader of a name stores one."
         }
+        "I55" => "An AMQP 1.0 link gets the ready messages that its credit allows, and no more.",
         _ => return None,
     })
 }
@@ -376,10 +377,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=54 {
+        for number in 1..=55 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I55"), None);
+        assert_eq!(promise("I56"), None);
     }
 
     #[test]

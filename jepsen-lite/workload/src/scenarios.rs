@@ -74,6 +74,7 @@ scenarios! {
     "mixed-everything",
     "mixed-closes-in-moves",
     "mixed-lagging-root",
+    "mixed-link-credit",
     "streams",
     "streams-at-steps",
     "bulk-power-loss",

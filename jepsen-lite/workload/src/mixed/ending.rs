@@ -1,5 +1,6 @@
 //! The end of a run: the check that workers are served, and what must happen before and after the drain.
 
+use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -16,6 +17,23 @@ use crate::streams::{self, Extent};
 /// How long the healed cluster may take for each part of the ending. The sessions of a node that has failed end after 10 s.
 const LIMIT: Duration = Duration::from_secs(40);
 
+/// A queue has ready messages, and consumers that could take them.
+#[derive(Debug)]
+struct Unserved {
+    ready: u64,
+    consumers: u64,
+}
+
+impl fmt::Display for Unserved {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} messages are ready for {} idle consumers",
+            self.ready, self.consumers
+        )
+    }
+}
+
 impl Mixed {
     /// When the load is over, the workers ack everything and keep their connections. Each queue must then come to rest. Its stranded
     /// leases would end with their connections, so the drain cannot show them.
@@ -26,9 +44,11 @@ impl Mixed {
         for queue in self.lasting_queues() {
             while let Err(why) = self.check_at_rest(operator.client(), &queue).await {
                 if Instant::now() >= give_up {
-                    self.shared()
-                        .stalls
-                        .push(format!("{queue}, {LIMIT:?} after the load: {why:#}"));
+                    let stall = format!("{queue}, {LIMIT:?} after the load: {why:#}");
+                    match why.is::<Unserved>() && self.is_only_for_links(&queue) {
+                        true => self.shared().link_violations.push(stall),
+                        false => self.shared().stalls.push(stall),
+                    }
                     break;
                 }
                 sleep(PAUSE).await;
@@ -54,8 +74,10 @@ impl Mixed {
         );
         ensure!(
             consumers == 0 || counts.ready == 0,
-            "{} messages are ready for {consumers} idle consumers",
-            counts.ready
+            Unserved {
+                ready: counts.ready,
+                consumers
+            }
         );
         Ok(())
     }

@@ -107,6 +107,8 @@ features! {
     Replacements "replacements",
     /// Readers of the stream that share the name of a stored offset.
     NamedReaders "named_readers",
+    /// Workers and a publisher of AMQP 1.0.
+    LinkCredit "link_credit",
 }
 
 impl Feature {

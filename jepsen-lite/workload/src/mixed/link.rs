@@ -9,7 +9,7 @@ use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use jepsen_lite_core::body;
 use jepsen_lite_core::history::{Act, Delivery, MessageId, Outcome, Publish, SettleKind};
-use quorate_amqp_client::{Cancelled, Closed, Connection, Options, Received, Url};
+use quorate_amqp_client::{Cancelled, Closed, Connection, Options, Received, Stream, Url};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -22,7 +22,7 @@ use crate::protocol::Settlement;
 pub(super) const KEY_HEADER: &str = "key";
 
 /// Long enough for a connection to outlast a pause of its node. A heartbeat also finds a node that has lost power.
-const HEARTBEAT_SECONDS: u16 = 10;
+pub(super) const HEARTBEAT_SECONDS: u16 = 10;
 
 /// A connection. Dropping it breaks the connection, once its channels are dropped too.
 pub(super) struct Link {
@@ -45,6 +45,8 @@ pub(super) struct Channel {
 #[derive(Debug)]
 pub(super) enum Event {
     Method(AMQPClass),
+    /// The end of a call over AMQP 1.0.
+    Reply,
     /// A message, with its delivery tag and the token that it has in the history.
     Delivery(u64, String),
     /// The broker has cancelled the channel's consumer.
@@ -68,7 +70,8 @@ pub(super) struct Source {
     pub(super) has_timeout: bool,
 }
 
-enum Request {
+/// What a channel asks of the task that owns the socket.
+pub(super) enum Request {
     Open(u16, UnboundedSender<Result<Event, Failure>>),
     SetSource(u16, Source),
     Send(u16, AMQPClass),
@@ -78,28 +81,44 @@ enum Request {
 
 /// The task that owns the socket.
 struct Driver {
-    me: Participant,
-    number: u32,
     connection: Connection,
-    events: BTreeMap<u16, UnboundedSender<Result<Event, Failure>>>,
-    sources: BTreeMap<u16, Source>,
+    channels: Channels,
+}
+
+/// A connection's channels, as its task knows them in either version of AMQP.
+pub(super) struct Channels {
+    me: Participant,
+    /// The connection's.
+    number: u32,
+    pub(super) events: BTreeMap<u16, UnboundedSender<Result<Event, Failure>>>,
+    pub(super) sources: BTreeMap<u16, Source>,
     /// The channels whose close the client has sent. Channel 0 stands for the connection.
-    closed: BTreeSet<u16>,
+    pub(super) closed: BTreeSet<u16>,
 }
 
 /// Opens a connection to a node, counted around, that is not recorded. After a failure it pauses, and returns None.
 pub(super) async fn connect(me: &Participant, node: usize) -> Option<Connection> {
+    let options = Options {
+        heartbeat_seconds: HEARTBEAT_SECONDS,
+        understands_blocked: true,
+        ..Options::default()
+    };
+    let log_in = |socket, url| async move { Connection::open_on(socket, &url, &options).await };
+    connect_with(me, node, log_in).await
+}
+
+/// The same for either version of AMQP.
+pub(super) async fn connect_with<T, F: Future<Output = anyhow::Result<T>>>(
+    me: &Participant,
+    node: usize,
+    log_in: impl FnOnce(Box<dyn Stream>, Url) -> F,
+) -> Option<T> {
     let endpoints = me.access().amqp_endpoints();
     let node = node % endpoints.len();
     let open = async {
-        let options = Options {
-            heartbeat_seconds: HEARTBEAT_SECONDS,
-            understands_blocked: true,
-            ..Options::default()
-        };
         let url: Url = endpoints[node].parse().expect("an endpoint is a host and a port");
         let socket = Box::new(me.access().dial(&endpoints[node]).await?);
-        Connection::open_on(socket, &url, &options).await
+        log_in(socket, url).await
     };
     let Ok(Ok(connection)) = timeout(CALL_LIMIT, Box::pin(open)).await else {
         sleep(PAUSE).await;
@@ -111,26 +130,36 @@ pub(super) async fn connect(me: &Participant, node: usize) -> Option<Connection>
 impl Link {
     /// Connects to a node, counted around. After a failure it pauses, and returns None.
     pub(super) async fn open(me: &Participant, node: usize) -> Option<Self> {
-        let node = node % me.access().amqp_endpoints().len();
         let connection = connect(me, node).await?;
+        let run = |channels, requests| Driver { connection, channels }.run(requests);
+        Some(Self::start(me, node, run))
+    }
+
+    /// Starts the task of an open connection. `run` returns how that has ended, as [`Act::Connect`] has it.
+    pub(super) fn start<F: Future<Output = Outcome<()>> + Send + 'static>(
+        me: &Participant,
+        node: usize,
+        run: impl FnOnce(Channels, UnboundedReceiver<Request>) -> F,
+    ) -> Self {
+        let node = node % me.access().amqp_endpoints().len();
         let number = u32::try_from(me.recorder().number()).expect("a run is short");
         let life = operation(me, "", Act::Connect { number, node });
         let (requests, received) = unbounded_channel();
-        let driver = Driver {
+        let channels = Channels {
             me: me.clone(),
             number,
-            connection,
             events: BTreeMap::new(),
             sources: BTreeMap::new(),
             closed: BTreeSet::new(),
         };
-        Some(Self {
+        let running = run(channels, received);
+        Self {
             number,
             requests,
             // The client has opened the first one.
             last_channel: AtomicU16::new(1),
-            task: tokio::spawn(async move { life.end(&driver.run(received).await) }),
-        })
+            task: tokio::spawn(async move { life.end(&running.await) }),
+        }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -204,7 +233,7 @@ impl Channel {
                     Event::Method(AMQPClass::Basic(Basic::Ack(_) | Basic::Nack(_) | Basic::Return(_)))
                     | Event::Delivery(..)
                     | Event::Cancelled => self.early.push_back(event),
-                    Event::Method(_) => return Ok(()),
+                    Event::Method(_) | Event::Reply => return Ok(()),
                 }
                 if is_get && is_message {
                     return Ok(());
@@ -243,15 +272,14 @@ impl Failure {
 }
 
 impl Driver {
-    /// Returns how the connection has ended, as [`Act::Connect`] has it.
     async fn run(mut self, mut requests: UnboundedReceiver<Request>) -> Outcome<()> {
         loop {
             tokio::select! {
                 biased;
                 request = requests.recv() => match request {
                     None | Some(Request::Break) => return Outcome::Unknown,
-                    Some(Request::Open(number, events)) => drop(self.events.insert(number, events)),
-                    Some(Request::SetSource(number, source)) => drop(self.sources.insert(number, source)),
+                    Some(Request::Open(number, events)) => drop(self.channels.events.insert(number, events)),
+                    Some(Request::SetSource(number, source)) => drop(self.channels.sources.insert(number, source)),
                     Some(Request::Send(number, method)) => self.send(number, method),
                     Some(Request::Publish(number, message)) => self.publish(number, &message),
                 },
@@ -271,7 +299,7 @@ impl Driver {
         if let AMQPClass::Connection(connection::AMQPMethod::Close(_))
         | AMQPClass::Channel(channel::AMQPMethod::Close(_)) = method
         {
-            self.closed.insert(channel);
+            self.channels.closed.insert(channel);
         }
         self.connection.on_channel(channel).send(method);
     }
@@ -284,9 +312,14 @@ impl Driver {
                 Ok(Received::Method(AMQPClass::Connection(connection::AMQPMethod::CloseOk(_)))) => {
                     return Some(Outcome::Done(()));
                 }
-                Ok(Received::Method(method)) => Ok(Event::Method(method)),
-                Ok(Received::Delivery(delivery)) => Ok(self.record(number, &delivery)),
-                Err(error) if error.is::<Cancelled>() => Ok(Event::Cancelled),
+                Ok(Received::Method(method)) => Event::Method(method),
+                Ok(Received::Delivery(delivery)) => self.channels.record(
+                    number,
+                    delivery.delivery_tag,
+                    &delivery.body,
+                    delivery.redelivered,
+                ),
+                Err(error) if error.is::<Cancelled>() => Event::Cancelled,
                 Err(error) => {
                     let closed: Closed = error.downcast().expect("the broker sends valid frames");
                     if number == 0 {
@@ -295,25 +328,59 @@ impl Driver {
                     self.connection.on_channel(number).send(AMQPClass::Channel(
                         channel::AMQPMethod::CloseOk(channel::CloseOk {}),
                     ));
-                    let events = self.events.remove(&number)?;
-                    drop(events.send(Err(Failure::Closed(closed))));
+                    self.channels.fail(number, closed);
                     return None;
                 }
             };
-        // Its client may have stopped listening.
-        drop(self.events.get(&number)?.send(event));
+        self.channels.pass_on(number, event);
         None
     }
 
-    fn record(&self, channel: u16, delivery: &quorate_amqp_client::Delivery) -> Event {
+    fn publish(&mut self, channel: u16, message: &Publish) {
+        let mut properties = AMQPProperties::default()
+            .with_headers(headers(message))
+            .with_priority(message.priority.try_into().expect("a priority is below 10"));
+        if let Some(ms) = message.ttl_ms {
+            properties = properties.with_expiration(ms.to_string().into());
+        }
+        let properties = gen_properties(&properties)(WriteContext::from(Vec::new()))
+            .expect("memory takes all that is written")
+            .write;
+        let method = basic::Publish {
+            exchange: message.queue.as_str().into(),
+            routing_key: message.routing_keys[0].as_str().into(),
+            mandatory: message.key.is_multiple_of(2),
+            immediate: false,
+        };
+        self.connection
+            .on_channel(channel)
+            .publish_with(method, &properties, &body::of(message.key));
+    }
+}
+
+impl Channels {
+    pub(super) fn pass_on(&self, channel: u16, event: Event) {
+        if let Some(events) = self.events.get(&channel) {
+            // Its client may have stopped listening.
+            drop(events.send(Ok(event)));
+        }
+    }
+
+    pub(super) fn fail(&mut self, channel: u16, closed: Closed) {
+        if let Some(events) = self.events.remove(&channel) {
+            drop(events.send(Err(Failure::Closed(closed))));
+        }
+    }
+
+    pub(super) fn record(&self, channel: u16, tag: u64, body: &[u8], redelivered: bool) -> Event {
         let source = &self.sources[&channel];
-        let token = format!("c{}.{channel}.{}", self.number, delivery.delivery_tag);
+        let token = format!("c{}.{channel}.{tag}", self.number);
         let record = Delivery {
             queue: source.queue.clone(),
             message: MessageId::UNTOLD,
-            key: body::key(&delivery.body),
+            key: body::key(body),
             token: token.clone(),
-            redelivered: delivery.redelivered,
+            redelivered,
             // The broker may also take back a delivery that crosses a close, because clients discard those.
             ends_by_time: source.has_timeout || self.closed.contains(&0) || self.closed.contains(&channel),
             stream: self.number,
@@ -328,51 +395,35 @@ impl Driver {
                     .settle_record(&token, Settlement::of(SettleKind::Ack), None)]),
             );
         }
-        Event::Delivery(delivery.delivery_tag, token)
+        Event::Delivery(tag, token)
     }
+}
 
-    fn publish(&mut self, channel: u16, message: &Publish) {
-        let (routing_key, further_keys) = message.routing_keys.split_first().expect("a route has a key");
-        let text = |text: &String| AMQPValue::LongString(text.as_str().into());
-        let further_keys = Vec::from_iter(further_keys.iter().map(text));
-        let fields = [
-            (KEY_HEADER, Some(text(routing_key))),
-            (
-                "CC",
-                (!further_keys.is_empty()).then(|| AMQPValue::FieldArray(further_keys.into())),
-            ),
-            ("x-group", message.group.as_ref().map(text)),
-            ("x-dedup-id", message.dedup_id.as_ref().map(text)),
-            (
-                "x-delay",
-                message
-                    .delay_ms
-                    .map(|ms| AMQPValue::LongLongInt(ms.cast_signed())),
-            ),
-        ];
-        let mut headers = FieldTable::default();
-        for (name, value) in fields {
-            if let Some(value) = value {
-                headers.insert(name.into(), value);
-            }
+/// The headers of a message in AMQP 0-9-1.
+pub(super) fn headers(message: &Publish) -> FieldTable {
+    let (routing_key, further_keys) = message.routing_keys.split_first().expect("a route has a key");
+    let text = |text: &String| AMQPValue::LongString(text.as_str().into());
+    let further_keys = Vec::from_iter(further_keys.iter().map(text));
+    let fields = [
+        (KEY_HEADER, Some(text(routing_key))),
+        (
+            "CC",
+            (!further_keys.is_empty()).then(|| AMQPValue::FieldArray(further_keys.into())),
+        ),
+        ("x-group", message.group.as_ref().map(text)),
+        ("x-dedup-id", message.dedup_id.as_ref().map(text)),
+        (
+            "x-delay",
+            message
+                .delay_ms
+                .map(|ms| AMQPValue::LongLongInt(ms.cast_signed())),
+        ),
+    ];
+    let mut headers = FieldTable::default();
+    for (name, value) in fields {
+        if let Some(value) = value {
+            headers.insert(name.into(), value);
         }
-        let mut properties = AMQPProperties::default()
-            .with_headers(headers)
-            .with_priority(message.priority.try_into().expect("a priority is below 10"));
-        if let Some(ms) = message.ttl_ms {
-            properties = properties.with_expiration(ms.to_string().into());
-        }
-        let properties = gen_properties(&properties)(WriteContext::from(Vec::new()))
-            .expect("memory takes all that is written")
-            .write;
-        let method = basic::Publish {
-            exchange: message.queue.as_str().into(),
-            routing_key: routing_key.as_str().into(),
-            mandatory: message.key.is_multiple_of(2),
-            immediate: false,
-        };
-        self.connection
-            .on_channel(channel)
-            .publish_with(method, &properties, &body::of(message.key));
     }
+    headers
 }

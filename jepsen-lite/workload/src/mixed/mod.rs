@@ -10,6 +10,7 @@
 //! | `feature` | the features that a seed chooses from, and their queue settings |
 //! | `plan` | the queues, exchanges and routes of a run |
 //! | `link` | an AMQP connection and its channels |
+//! | `amqp1` | serves the same channels over AMQP 1.0, and gives their link credit |
 //! | `topology` | declares the plan, and changes definitions during the run |
 //! | `publisher` | publishers, with confirms and in transactions |
 //! | `worker` | consumers, with every way to settle a delivery and to end |
@@ -18,6 +19,7 @@
 //! | `operator` | moves, policies and the other administrative steps |
 //! | `ending` | checks that consumers are served, and prepares the drain |
 
+mod amqp1;
 mod ending;
 mod feature;
 mod link;
@@ -43,6 +45,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 pub use self::feature::Feature;
+use self::link::Link;
 use self::plan::{Plan, Route};
 use crate::access::Access;
 use crate::crew::{Post, Side};
@@ -69,6 +72,8 @@ const SLOW_READER: &str = "slow reader";
 const REPLACER: &str = "replacer";
 const VERSION_WORKER: &str = "version worker";
 const NAMED_READER: &str = "named reader";
+const AMQP1_PUBLISHER: &str = "AMQP 1.0 publisher";
+const AMQP1_WORKER: &str = "AMQP 1.0 worker";
 const BINDER: &str = "binder";
 const MOVER: &str = "mover";
 const OPERATOR: &str = "operator";
@@ -118,6 +123,8 @@ struct Shared {
     is_winding_down: bool,
     /// The queues that then stayed with leased or undelivered messages, in words.
     stalls: Vec<String>,
+    /// The violations of I55 that clients have seen, in words.
+    link_violations: Vec<String>,
     versions: replacer::Versions,
     acks: named_reader::Acks,
 }
@@ -148,6 +155,18 @@ impl Mixed {
 
     fn has(&self, feature: Feature) -> bool {
         self.plan.has(feature)
+    }
+
+    fn is_winding_down(&self) -> bool {
+        self.shared().is_winding_down
+    }
+
+    /// Connects a publisher or a worker to a node, counted around. After a failure it pauses, and returns None.
+    async fn open_link(&self, me: &Participant, node: usize, rng: &mut StdRng) -> Option<Link> {
+        match speaks_amqp1(me) {
+            true => amqp1::open(self, me, node, rng.random()).await,
+            false => Link::open(me, node).await,
+        }
     }
 
     /// Whether to use a feature this time.
@@ -217,6 +236,8 @@ impl Workload for Mixed {
                 Side::Worker,
                 3 * u32::from(self.has_named_readers()),
             ),
+            (AMQP1_PUBLISHER, Side::Publisher, one_with(Feature::LinkCredit)),
+            (AMQP1_WORKER, Side::Worker, 2 * one_with(Feature::LinkCredit)),
         ];
         let posts = roles.into_iter().flat_map(|(role, side, count)| {
             (0..count).map(move |place| Post {
@@ -234,9 +255,9 @@ impl Workload for Mixed {
     fn work(&self, me: Participant) -> BoxFuture<'static, ()> {
         let this = self.clone();
         match me.post().role {
-            PUBLISHER => Box::pin(this.keep_publishing(me)),
+            PUBLISHER | AMQP1_PUBLISHER => Box::pin(this.keep_publishing(me)),
             NATIVE_PUBLISHER => Box::pin(this.keep_publishing_natively(me)),
-            WORKER => Box::pin(this.keep_working(me)),
+            WORKER | AMQP1_WORKER => Box::pin(this.keep_working(me)),
             NATIVE_WORKER => Box::pin(this.keep_working_natively(me)),
             SLOW_READER => Box::pin(this.keep_reading_slowly(me)),
             REPLACER => Box::pin(this.keep_replacing(me)),
@@ -276,6 +297,14 @@ impl Workload for Mixed {
                     violations,
                 ));
             }
+            if self.has(Feature::LinkCredit) {
+                let violations = self.shared().link_violations.clone();
+                findings.push(Finding::of_one(
+                    "I55",
+                    "links get what their credit allows",
+                    violations,
+                ));
+            }
             findings
         })
     }
@@ -288,6 +317,11 @@ async fn violations_within(limit: Duration, check: impl Future<Output = Result<V
         Ok(Err(error)) => vec![format!("{error:#}")],
         Err(_) => vec![format!("the last reads did not end within {limit:?}")],
     }
+}
+
+/// Such a participant has no transactions and no exclusive consumers.
+fn speaks_amqp1(me: &Participant) -> bool {
+    [AMQP1_PUBLISHER, AMQP1_WORKER].contains(&me.post().role)
 }
 
 /// Notes that an operation on a queue or an exchange begins. Its outcome is unknown unless the caller gives one.

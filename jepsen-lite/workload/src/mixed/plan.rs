@@ -21,6 +21,8 @@ pub(super) const RESULTS: &str = "results";
 /// The work queue that is declared natively.
 pub(super) const TASKS: &str = "tasks";
 pub(super) const WORK_QUEUES: [&str; 4] = [JOBS, MAILS, RESULTS, TASKS];
+/// In a run with AMQP 1.0, only its workers consume this queue, so that no other hides a link that is not served.
+pub(super) const ONLY_FOR_LINKS: &str = MAILS;
 /// Linked to nothing, so it can be in another placement than the queues whose messages name it.
 pub(super) const LOOSE: &str = "loose";
 pub(super) const DEAD: &str = "dead";

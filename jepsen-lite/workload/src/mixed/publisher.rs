@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::link::{Channel, Event, Failure, Link};
 use super::plan::{DELAYING, Route, STREAM, WORK_QUEUES};
-use super::{CALL_LIMIT, Feature, Mixed, PAUSE};
+use super::{CALL_LIMIT, Feature, Mixed, PAUSE, speaks_amqp1};
 use crate::letter::Letter;
 use crate::native::Native;
 use crate::participant::Participant;
@@ -28,15 +28,16 @@ impl Mixed {
         // The messages with a dedup id, which may be sent again.
         let mut repeatable = Vec::new();
         while me.is_running() {
-            if let Some(link) = Link::open(&me, node).await {
+            if let Some(link) = self.open_link(&me, node, &mut rng).await {
                 while me.is_running() && link.is_open() && !self.uses(Feature::Reconnects, 0.1, &mut rng) {
-                    let published = match self.uses(Feature::Transactions, 0.3, &mut rng) {
-                        true => self.publish_in_transactions(&me, &link, &mut rng).await,
-                        false => {
-                            self.publish_with_confirms(&me, &link, &mut repeatable, &mut rng)
-                                .await
-                        }
-                    };
+                    let published =
+                        match !speaks_amqp1(&me) && self.uses(Feature::Transactions, 0.3, &mut rng) {
+                            true => self.publish_in_transactions(&me, &link, &mut rng).await,
+                            false => {
+                                self.publish_with_confirms(&me, &link, &mut repeatable, &mut rng)
+                                    .await
+                            }
+                        };
                     if published.is_err() {
                         me.rest(PAUSE).await;
                     }

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::feature::table;
 use super::link::{Channel, Event, Failure, Link, Source};
-use super::plan::{RESULTS, Route, STREAM};
+use super::plan::{ONLY_FOR_LINKS, RESULTS, Route, STREAM};
 use super::publisher::select_transactions;
-use super::{Feature, Mixed, PAUSE, note};
+use super::{Feature, Mixed, PAUSE, note, speaks_amqp1};
 use crate::native::Native;
 use crate::participant::{Held, InFlightGuard, Participant};
 use crate::protocol::{Consuming as _, Protocol as _, Settlement, Transacting};
@@ -58,7 +58,7 @@ impl Mixed {
     pub(super) async fn keep_working(self, me: Participant) {
         let (mut rng, mut node) = (me.rng(), me.post().place as usize);
         while me.is_running() {
-            if let Some(link) = Link::open(&me, node).await {
+            if let Some(link) = self.open_link(&me, node, &mut rng).await {
                 let life = self
                     .uses(Feature::Reconnects, 0.6, &mut rng)
                     .then(|| Duration::from_millis(rng.random_range(500..5_000)));
@@ -87,10 +87,6 @@ impl Mixed {
         }
     }
 
-    fn is_winding_down(&self) -> bool {
-        self.shared().is_winding_down
-    }
-
     /// Runs one session after another.
     async fn use_channels(&self, me: &Participant, link: &Link, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -102,7 +98,7 @@ impl Mixed {
     }
 
     async fn run_session(&self, me: &Participant, link: &Link, rng: &mut StdRng) -> Result<(), Failure> {
-        let queue = self.any_consumed_queue(rng);
+        let queue = self.any_consumed_queue(me, rng);
         let leases = queue != STREAM;
         let is_acked_automatically = leases && self.uses(Feature::AutomaticAcks, 0.25, rng);
         if is_acked_automatically {
@@ -115,7 +111,9 @@ impl Mixed {
                 is_acked_automatically,
                 has_timeout: leases && self.uses(Feature::ConsumerTimeouts, 0.3, rng),
             },
-            is_transactional: !is_acked_automatically && self.uses(Feature::Transactions, 0.4, rng),
+            is_transactional: !is_acked_automatically
+                && !speaks_amqp1(me)
+                && self.uses(Feature::Transactions, 0.4, rng),
             is_polling: leases && self.uses(Feature::Gets, 0.15, rng),
             held: BTreeMap::new(),
             mixed: self,
@@ -128,12 +126,20 @@ impl Mixed {
         session.end().await
     }
 
-    fn any_consumed_queue(&self, rng: &mut StdRng) -> String {
+    fn any_consumed_queue(&self, me: &Participant, rng: &mut StdRng) -> String {
+        if speaks_amqp1(me) && rng.random_bool(0.3) {
+            return ONLY_FOR_LINKS.to_owned();
+        }
         if let Some(queue) = self.shared().new_queues.last().filter(|_| rng.random_bool(0.15)) {
             return queue.clone();
         }
-        let planned = Vec::from_iter(self.plan.queues.iter().filter(|queue| queue.is_consumed()));
+        let consumed = self.plan.queues.iter().filter(|queue| queue.is_consumed());
+        let planned = Vec::from_iter(consumed.filter(|queue| !self.is_only_for_links(queue.name)));
         planned.choose(rng).expect("there are some").name.to_owned()
+    }
+
+    pub(super) fn is_only_for_links(&self, queue: &str) -> bool {
+        self.has(Feature::LinkCredit) && queue == ONLY_FOR_LINKS
     }
 
     /// Falls behind, so that moves, trims and blocks meet a reader in the middle of a page.
@@ -155,7 +161,7 @@ impl Mixed {
     pub(super) async fn keep_working_natively(self, me: Participant) {
         let (native, mut rng) = (me.connect::<Native>(), me.rng());
         while me.is_running() {
-            let queue = self.any_consumed_queue(&mut rng);
+            let queue = self.any_consumed_queue(&me, &mut rng);
             if rng.random_bool(0.7) {
                 for held in me.pull(&native, &queue, 3, LEASE, 2 * PAUSE).await {
                     self.settle_natively(&me, held, &mut rng).await;
@@ -257,7 +263,7 @@ impl<'a> Session<'a> {
                 Ok(event) => match event? {
                     Event::Delivery(tag, token) => self.hold(tag, token),
                     Event::Cancelled => return Ok(()),
-                    Event::Method(_) => {}
+                    Event::Method(_) | Event::Reply => {}
                 },
                 Err(_) if self.is_polling && self.held.len() < 3 => self.get().await?,
                 Err(_) => {}

@@ -1,4 +1,4 @@
-//! I50 to I52: where features meet, every confirmed publish, ack and commit is accounted for.
+//! I50 to I52 and I55: where features meet, every confirmed publish, ack and commit is accounted for, and link credit holds.
 //!
 //! AMQP returns no message ids, so these checks find a client's message in the logs by the digest of its body.
 //!
@@ -7,8 +7,10 @@
 //! | `routing` | where a message must go and may go, by the clients' definitions |
 //! | `ledger` | how each message has entered and left each queue, by the logs |
 //! | `settlements` | what the clients have said of their deliveries |
+//! | `link_credit` | the leases of AMQP 1.0 consumers, against their credit |
 
 mod ledger;
+mod link_credit;
 mod routing;
 mod settlements;
 #[cfg(test)]
@@ -17,6 +19,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::ledger::{Account, Ledger, Subject};
+pub use self::link_credit::leases_keep_link_credit;
 use self::routing::{Certainty, Topology, Trip};
 use self::settlements::{Connections, Settled};
 use super::Finding;
