@@ -4,6 +4,7 @@
 
 mod accidents;
 mod amqp;
+mod amqp1;
 mod answer_sizes;
 mod attempts;
 mod bad_input;

@@ -1,5 +1,6 @@
 //! TLS, logins, permissions and quotas, against real nodes.
 
+mod amqp1;
 mod closing;
 mod drop_in;
 mod initial_admin;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, tx};
 use anyhow::{Result, bail, ensure};
-use quorate_amqp_client::{Connection, Url};
+use quorate_amqp_client::v1::types::messaging::{DeliveryState, Modified};
+use quorate_amqp_client::{Connection, Url, v1};
 use quorate_client::schedule::Schedule;
 use quorate_client::{
     Binding, Client, Destination, ExchangeKind, HeaderMatch, IssuerSettings, Message, Permissions, Policy,
@@ -17,6 +18,7 @@ use tokio::task::JoinSet;
 
 use super::{Held, Row, Scene, VHOST};
 use crate::amqp::{table, text};
+use crate::amqp1::next_delivery;
 
 /// An ordinary queue that every row has.
 pub(super) const QUEUE: &str = "jobs";
@@ -57,6 +59,7 @@ pub(super) const ROWS: &[Row] = &[
     row!(batches_in_rate_limited_groups, 500, 2, false, ["Empty groups"]),
     row!(batches_of_replacements, 500, 2, false, []),
     row!(batches_that_stay_leased, 500, 1, false, ["Prefetch of a", "Prefetch over", "Leased messages of a consumer", "Leased messages of a channel", "Leased messages of a line"]),
+    row!(messages_with_annotations, 500, 2, false, ["Annotations that"]),
     row!(clients_that_have_left, 100_000, 256, false, ["Remembered client ids", "Outcomes that"]),
     row!(sets_of_waiting_leases, 100_000 / WAITS, 1, true, ["Waiting `Lease` calls", "Concurrent calls"]),
     row!(idle_consumers, 100_000, 128, true, ["Sessions in the", "Consumers on one queue"]),
@@ -68,6 +71,7 @@ pub(super) const ROWS: &[Row] = &[
     row!(idle_connections, 10_000, 64, false, ["Client connections", "HTTP connections"]),
     row!(connections_full_of_channels, 500, 2, false, ["Open channels"]),
     row!(connections_full_of_consumers, 100, 2, false, ["Consumers of a connection"]),
+    row!(connections_full_of_links, 100, 4, false, ["Links of a connection"]),
     row!(open_transactions, 20, 2, false, ["Messages and settlements of a transaction"]),
     row!(websockets_full_of_subscriptions, 200, 8, false, ["Subscriptions of a WebSocket"]),
     row!(line_connections_full_of_subscriptions, 200, 2, false, ["Subscriptions of a line"]),
@@ -244,6 +248,29 @@ async fn tiny_histories(scene: &Scene, number: usize) -> Result<()> {
     client.publish_all(&name, tiny(20)).await?;
     let deliveries = client.lease(&name).max(20).send().await?;
     futures_util::future::try_join_all(deliveries.into_iter().map(quorate_client::Delivery::ack)).await?;
+    Ok(())
+}
+
+/// A consumer of AMQP 1.0 returns each tiny message with nearly the largest annotations.
+async fn messages_with_annotations(scene: &Scene, number: usize) -> Result<()> {
+    const COUNT: u32 = 100;
+    let queue = format!("annotated.{number}");
+    scene.client.declare_queue(&queue).send().await?;
+    scene.client.publish_all(&queue, tiny(COUNT as usize)).await?;
+    let mut connection = v1::Connection::open(&url(scene)).await?;
+    let link = connection.attach_receiver(&v1::queue_address(&queue)).await?;
+    connection.flow(link, COUNT, false);
+    for _ in 0..COUNT {
+        let id = next_delivery(&mut connection).await?.id;
+        let annotations = (0..64).map(|entry| (format!("x-opt-{entry}").into(), format!("{id:200}").into()));
+        let modified = Modified {
+            delivery_failed: None,
+            undeliverable_here: None,
+            message_annotations: Some(annotations.collect()),
+        };
+        connection.settle(id..=id, DeliveryState::Modified(modified));
+    }
+    ensure!(connection.close().await, "the node did not answer the close");
     Ok(())
 }
 
@@ -489,6 +516,21 @@ async fn connections_full_of_consumers(scene: &Scene, number: usize) -> Result<C
     Ok(connection)
 }
 
+/// Receivers of AMQP 1.0, each with link credit.
+async fn connections_full_of_links(scene: &Scene, number: usize) -> Result<JoinSet<Infallible>> {
+    let queue = format!("linked.{number}");
+    scene.client.declare_queue(&queue).send().await?;
+    let mut connection = v1::Connection::open(&url(scene)).await?;
+    for _ in 0..if number < super::FEW { 10 } else { 4_096 } {
+        let link = connection.attach_receiver(&v1::queue_address(&queue)).await?;
+        connection.flow(link, 1_000, false);
+    }
+    // It must send heartbeats.
+    let mut sender = JoinSet::new();
+    sender.spawn(async move { connection.keep_alive().await });
+    Ok(sender)
+}
+
 /// The node may stop reading it, so nothing waits for an answer.
 async fn open_transactions(scene: &Scene, number: usize) -> Result<JoinSet<Infallible>> {
     let mut connection = amqp(scene).await?;
@@ -558,14 +600,11 @@ async fn redis_connections_full_of_subscriptions(scene: &Scene, number: usize) -
 }
 
 async fn amqp(scene: &Scene) -> Result<Connection> {
-    Connection::open(&Url::new(
-        "127.0.0.1",
-        scene.nodes.amqp.ports[0],
-        "guest",
-        "guest",
-        VHOST,
-    ))
-    .await
+    Connection::open(&url(scene)).await
+}
+
+fn url(scene: &Scene) -> Url {
+    Url::new("127.0.0.1", scene.nodes.amqp.ports[0], "guest", "guest", VHOST)
 }
 
 fn consume(queue: &str, tag: &str) -> AMQPClass {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use futures_util::future::try_join_all;
-use quorate_test_cluster::wait_until;
+use quorate_test_cluster::{Cluster, wait_until};
 use tokio::io::{AsyncWriteExt as _, copy, copy_bidirectional, sink};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -16,7 +16,8 @@ use crate::amqp::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_and_vanished_clients() -> Result<()> {
-    let cluster = &Secured::start(1).await?;
+    // In AMQP 1.0, the node chooses how long a client may be silent.
+    let cluster = &Secured::of(Cluster::builder(1).setting("amqp-heartbeat", "10s"), 1).await?;
     let caller = &cluster.user().await?;
     let keepalive = check!(sockets_have_keepalive(caller)).await;
     let health = async {

@@ -7,7 +7,7 @@
 /// Runs a rule over every protocol.
 macro_rules! check {
     ($rule:ident $arguments:tt) => {
-        check!($rule $arguments: GrpcCalls, GrpcStream, Amqp, HttpCalls, Events, WebSocket, Line, Redis, ZeroMq)
+        check!($rule $arguments: GrpcCalls, GrpcStream, Amqp, Amqp1, HttpCalls, Events, WebSocket, Line, Redis, ZeroMq)
     };
     ($rule:ident $arguments:tt: $($driver:ident),*) => {
         super::run(stringify!($rule), vec![$(
@@ -51,7 +51,7 @@ const EXEMPT: &[(&[&str], &[&str], &str)] = &[
     (&["token_has_its_scopes_until_it_expires", "token_follows_its_issuer"],
         &["ZeroMq"], "its password has at most 255 bytes"),
     (&["listings_omit_hidden_destinations"],
-        &["Amqp"], "AMQP has no listings"),
+        &["Amqp", "Amqp1"], "AMQP has no listings"),
     (&["silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed"],
         &["GrpcCalls", "HttpCalls"], "the lease of a call outlives its connection"),
     (&["silent_worker_loses_its_messages"],
@@ -61,7 +61,7 @@ const EXEMPT: &[(&[&str], &[&str], &str)] = &[
 ];
 
 /// The number of drivers in `check!`.
-const PROTOCOLS: usize = 9;
+const PROTOCOLS: usize = 10;
 const PASSWORD: &str = "s3cret";
 
 /// A cluster with authentication, and a client of its administrator.

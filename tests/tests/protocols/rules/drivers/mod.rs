@@ -1,6 +1,7 @@
-//! One small client for each protocol. All but gRPC's write raw bytes, so that they can stop in the middle of a request.
+//! One small client for each protocol. Each can stop in the middle of a request, for which most write raw bytes.
 
 mod amqp;
+mod amqp1;
 mod grpc;
 mod plain;
 mod web;
@@ -15,6 +16,7 @@ use tokio::io::BufReader;
 use tokio::net::TcpSocket;
 
 pub(super) use self::amqp::Amqp;
+pub(super) use self::amqp1::Amqp1;
 pub(super) use self::grpc::{GrpcCalls, GrpcStream};
 pub(super) use self::plain::{Line, Redis, ZeroMq};
 pub(super) use self::web::{Events, HttpCalls, WebSocket};
@@ -111,6 +113,9 @@ pub(super) enum Body {
     Unfinished,
 }
 
+/// A large body is sent in such parts.
+static PART: [u8; 100_000] = [b'x'; 100_000];
+
 /// On the caller's queue, or on the named exchanges.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Operation {
@@ -179,7 +184,6 @@ impl Body {
 
     /// Sends the body in parts, each as `frame` encodes it.
     async fn send(self, socket: &mut Socket, frame: fn(&[u8]) -> Vec<u8>) -> Result<()> {
-        static PART: [u8; 100_000] = [b'x'; 100_000];
         let (announced, sent) = self.sizes();
         for start in (0..sent).step_by(PART.len()) {
             socket.send(frame(&PART[..PART.len().min(sent - start)])).await?;
