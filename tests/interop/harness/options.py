@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .cluster import binary
-from .suites import MANAGEMENT, PROJECT, REDIS, THIRD_PARTY
+from .suites import AMQP1_CLIENTS, MANAGEMENT, PROJECT, REDIS, THIRD_PARTY
+from .suites.amqp1 import AMQP1, amqp1
 from .suites.differential import DIFFERENTIAL, SEEDS, differential
 from .suites.suite import Suite
 
@@ -25,7 +26,7 @@ class Options:
 
 
 def parse() -> Options:
-    by_name = {suite.name: suite for suite in (*THIRD_PARTY, *MANAGEMENT, *REDIS, *PROJECT)}
+    by_name = {suite.name: suite for suite in (*THIRD_PARTY, *MANAGEMENT, *AMQP1_CLIENTS, *REDIS, *PROJECT)}
     parser = argparse.ArgumentParser(
         prog="tests/interop/run",
         description="Run client suites against three nodes of $QUORATE_BIN "
@@ -58,6 +59,7 @@ def parse() -> Options:
     given = parser.parse_args()
     rabbitmq = given.rabbitmq.resolve() if given.rabbitmq else None
     comparison = by_name[DIFFERENTIAL.name] = differential(given.seeds, rabbitmq)
+    on_either_broker = by_name[AMQP1.name] = amqp1(rabbitmq)
 
     default = THIRD_PARTY if given.rabbitmq or given.write_docs else by_name.values()
     names = given.suite.split(",") if given.suite else [suite.name for suite in default]
@@ -68,8 +70,9 @@ def parse() -> Options:
 
     if given.rabbitmq:
         targets = ["rabbitmq"]
-        if any(suite not in (*THIRD_PARTY, *MANAGEMENT, comparison) for suite in suites):
-            parser.error("--rabbitmq is for third-party AMQP and management suites, and the differential one")
+        allowed = (*THIRD_PARTY, *MANAGEMENT, *AMQP1_CLIENTS, comparison, on_either_broker)
+        if any(suite not in allowed for suite in suites):
+            parser.error("--rabbitmq is for third-party AMQP and management suites, differential and amqp1")
         if not (given.rabbitmq / "bin" / "rabbitmq-server").exists():
             parser.error(f"{given.rabbitmq} has no bin/rabbitmq-server")
     needs_quorate = (not rabbitmq or comparison in suites) and not (given.write_differences or given.prepare)

@@ -11,22 +11,22 @@ from .cluster import Cluster, running_cluster
 
 class Quorate:
     def __init__(self, cluster: Cluster, role: str) -> None:
-        self._cluster = cluster
+        self.cluster = cluster
         self._node = cluster.nodes[0]
         self._role = role
 
     def assign_role(self) -> None:
         if self._role == "leader":
-            self._cluster.make_leader(self._node)
+            self.cluster.make_leader(self._node)
         else:
-            self._cluster.make_follower(self._node)
+            self.cluster.make_follower(self._node)
 
     def has_role(self) -> bool:
-        return (self._cluster.leader() is self._node) == (self._role == "leader")
+        return (self.cluster.leader() is self._node) == (self._role == "leader")
 
     def restart(self) -> None:
         self._node.stop(signal.SIGTERM)
-        self._cluster.start(self._node)
+        self.cluster.start(self._node)
         self.assign_role()
 
     def rabbitmqctl(self, arguments: list[str]) -> None:

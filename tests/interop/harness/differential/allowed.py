@@ -156,7 +156,7 @@ ALLOWED = (
     ),
     Row(
         "Not supported",
-        "AMQP 1.0, RabbitMQ's stream protocol and super streams, `channel.flow` off, other exchange types, "
+        "RabbitMQ's stream protocol and super streams, `channel.flow` off, other exchange types, "
         "`rabbitmqctl` outside [the RabbitMQ image](rabbitmq-image.md#commands), and the plugins' "
         "paths of the [management API](management-api.md). "
         "`connection.update-secret` renews only the "
