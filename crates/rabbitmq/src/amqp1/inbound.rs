@@ -248,7 +248,7 @@ impl Message {
         };
         check_sections(envelope.bytes())?;
         let encoded = self.basic_properties()?.encode();
-        check_sections(encoded.len() + FRAME_OVERHEAD_BYTES)?;
+        check_sections(frame_bytes(&encoded))?;
 
         let mut inbound = message::inbound(&encoded, body, routing_key, user, identity, None, is_hashed)?;
         let content = &mut inbound.publication.content;
@@ -404,6 +404,15 @@ fn basic_death(death: &FieldTable) -> AMQPValue {
         entry.insert(short("original-expiration"), string(&table::text(ttl)));
     }
     AMQPValue::FieldTable(entry)
+}
+
+fn frame_bytes(properties: &[u8]) -> usize {
+    properties.len() + FRAME_OVERHEAD_BYTES
+}
+
+/// Whether encoded properties fit the largest frame of AMQP 0-9-1.
+pub(crate) fn fits_frame(properties: &[u8]) -> bool {
+    frame_bytes(properties) <= SECTIONS_BYTES_MAX
 }
 
 fn check_sections(bytes: usize) -> message::Result<()> {

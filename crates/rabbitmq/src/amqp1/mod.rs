@@ -21,6 +21,7 @@ mod outbound;
 mod scan;
 mod value;
 
+pub(crate) use self::inbound::fits_frame;
 pub use self::inbound::{Message, SECTIONS_BYTES_MAX, Sections, delivery_time};
 pub use self::outbound::Encoded;
 pub use self::scan::{Item, Malformed};

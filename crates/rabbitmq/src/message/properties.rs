@@ -17,7 +17,7 @@ use quorate_node::types::{
 
 use super::property_list::{Property, PropertyList};
 use super::{Error, Result, attempt, deaths};
-use crate::amqp1::header_of_annotation;
+use crate::amqp1::{fits_frame, header_of_annotation};
 use crate::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use crate::streams::OFFSET;
 use crate::table::{as_integer, field, label, short, string, table, text, typed_text};
@@ -355,7 +355,12 @@ pub(super) fn outbound_from(
         if !details.annotations.is_empty() {
             let headers = (details.annotations.iter())
                 .filter_map(|(name, value)| Some((name.as_str(), header_of_annotation(value)?)));
-            properties.change_headers(&[], &table(headers))?;
+            let mut annotated = properties.clone();
+            annotated.change_headers(&[], &table(headers))?;
+            // A client closes its connection on a larger frame, and could never take the message.
+            if fits_frame(&annotated.encode()) {
+                properties = annotated;
+            }
         }
         if !history.deaths.is_empty() {
             deaths::describe(&mut properties, &history, &published)?;
@@ -489,6 +494,24 @@ mod tests {
             ["delivery_limit", "jobs", "2"]
         );
         assert!(header("x-death").contains("original-expiration: 50"));
+    }
+
+    #[test]
+    fn annotations_become_headers_only_while_the_properties_fit_a_frame() {
+        let value = serde_amqp::to_vec(&"v".repeat(10_000)).unwrap();
+        let details = LeaseDetails {
+            annotations: [("x-note".to_owned(), value.into())].into(),
+            ..LeaseDetails::default()
+        };
+        for (bytes, has_note) in [(100_000, true), (125_000, false)] {
+            let inbound = published(&[], &[("large", string(&"x".repeat(bytes)))]).unwrap();
+            let delivered = outbound(&dead_letter_of("jobs"), inbound.publication.content, &details);
+            let headers = PropertyList::parse(&delivered.properties)
+                .unwrap()
+                .headers()
+                .unwrap();
+            assert_eq!(headers.contains_key("x-note"), has_note, "{bytes}");
+        }
     }
 
     #[test]

@@ -48,7 +48,7 @@ pub(super) const SIZES: [Size; 14] = [
 ];
 
 /// The value of each property, without its length.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct PropertyList<'a>(pub(super) [Option<Cow<'a, [u8]>>; SIZES.len()]);
 
 /// One field of a table.
