@@ -10,7 +10,7 @@ use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::{Charge, Decoding, Use};
 use quorate_node::socket::Progress;
-use quorate_node::types::{ConsumerId, Millis, Settlement, Verdict};
+use quorate_node::types::{ConsumerId, Millis, Settlement};
 use quorate_node::wait;
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::sync::Semaphore;
@@ -22,7 +22,7 @@ use crate::frame::{self, Frame, Payload};
 use crate::handshake::{Opened, Peer};
 use crate::publish::{InFlight, wait_for_answer};
 use crate::running::Running;
-use crate::settlements::{Decision, Settlements, settlement};
+use crate::settlements::{Decision, Settlements, counted_requeues, settlement};
 use crate::stream::Streams;
 use crate::timeout::Timer;
 use crate::wire::Wire;
@@ -101,11 +101,7 @@ impl Connection {
             .channels
             .values()
             .flat_map(|channel| channel.unacked.values().filter_map(Held::token));
-        let settlements =
-            tokens.map(|token| settlement(&self.handle, token, Decision::Requeue(Requeue::Close)));
-        let counted: Vec<_> = settlements
-            .filter(|settlement| settlement.verdict != Verdict::Release)
-            .collect();
+        let counted = counted_requeues(&self.handle, tokens);
         if !counted.is_empty() {
             // They would get the messages again.
             self.consumers

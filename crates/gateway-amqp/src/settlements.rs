@@ -59,6 +59,13 @@ pub(crate) fn settlement(handle: &Handle, token: Token, decision: Decision) -> S
     Settlement { token, verdict }
 }
 
+/// The requeues for the leases of a closing connection that count as failed attempts. The end of its session releases the other leases.
+pub(crate) fn counted_requeues(handle: &Handle, held: impl Iterator<Item = Token>) -> Vec<Settlement> {
+    held.map(|token| settlement(handle, token, Decision::Requeue(Requeue::Close)))
+        .filter(|requeue| requeue.verdict != Verdict::Release)
+        .collect()
+}
+
 impl Settlements {
     /// Submits the ready ones.
     pub(crate) fn flush(&mut self, handle: &Handle) {

@@ -23,7 +23,11 @@ async fn only_the_newest_message_of_an_id_is_delivered() -> Result<()> {
         "policy set latest ^mail --dedup-mode replace --max-bytes 1000",
     )?
     .exits(0)?;
-    run(&cluster.nodes, "queue declare mails --type stream --placement root")?.exits(0)?;
+    run(
+        &cluster.nodes,
+        "queue declare mails --type stream --placement root",
+    )?
+    .exits(0)?;
     assert_eq!(
         client.queue_details("mails").await?.settings.max_bytes(),
         Some(1_000)

@@ -20,7 +20,7 @@ use super::consume::Held;
 use super::error::{self, INVALID_FIELD, NOT_IMPLEMENTED, RESOURCE_LIMIT_EXCEEDED, refuse};
 use super::link::{Ending, LinkId};
 use crate::error::Result;
-use crate::settlements::{Decision, settlement};
+use crate::settlements::{Decision, counted_requeues, settlement};
 
 /// Each message of a disposition's range gets a copy of its annotations. These are the most bytes of all copies.
 const ANNOTATED_BYTES_MAX: usize = 256 * 1024;
@@ -132,17 +132,13 @@ impl Connection {
             .values()
             .flat_map(|session| session.unsettled.values());
         let is_detached = |link: &LinkId| self.links[link].is_detached();
-        let requeues = held
+        let tokens = held
             .filter(|(link, _)| !is_detached(link))
             .filter_map(|(_, held)| match held {
-                Held::Lease(token) => Some(settlement(
-                    &self.handle,
-                    *token,
-                    Decision::Requeue(Requeue::Close),
-                )),
+                Held::Lease(token) => Some(*token),
                 Held::Offset(..) | Held::Reply => None,
             });
-        let counted = Vec::from_iter(requeues.filter(|requeue| requeue.verdict != Verdict::Release));
+        let counted = counted_requeues(&self.handle, tokens);
         if !counted.is_empty() {
             // They would get the messages again.
             self.handle.stop_consumers();
