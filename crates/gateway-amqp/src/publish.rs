@@ -40,6 +40,8 @@ pub(crate) struct InFlight {
     pub(crate) number: Option<u64>,
     /// None if it went straight to a queue.
     pub(crate) exchange: Option<ExchangeName>,
+    /// In AMQP 1.0, it is a direct reply, which is accepted also if its requester has gone.
+    pub(crate) is_reply: bool,
     returnable: Option<Box<Returnable>>,
     pending: Pending,
     /// The command has a copy of them if an exchange may read them.
@@ -73,6 +75,7 @@ impl InFlight {
             channel,
             number,
             exchange,
+            is_reply: false,
             returnable: None,
             pending,
             _headers: headers,

@@ -105,6 +105,16 @@ def test_deleting_a_queue_detaches_its_consumer(client: Client, manage: Manageme
         receiver.receive()
 
 
+def test_deleting_a_queue_detaches_its_publisher(client: Client, manage: ManagementLinks) -> None:
+    queue = manage.queue()
+    sender = client.sender(queue)
+    sender.publish(data())
+    assert manage.status("DELETE", queue) == 200
+    with refused("amqp:resource-deleted"):
+        sender.send(data())
+        client.wait("the detach", lambda: None, sender.link)
+
+
 def test_a_publish_to_a_deleted_exchange_detaches_its_link(client: Client, manage: ManagementLinks) -> None:
     exchange = manage.exchange()
     sender = client.sender(exchange)

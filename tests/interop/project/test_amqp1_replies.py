@@ -48,6 +48,8 @@ def test_direct_reply_to(client: Client, manage: ManagementLinks) -> None:
     assert manage.status("GET", address) == 200
     client.detach(replies.link)
     manage.wait_until_deleted(address)
+    # A responder does not fail because its requester has gone.
+    client.sender(None).publish(data(b"late", address=address))
 
 
 def test_direct_reply_from_0_9_1(client: Client, manage: ManagementLinks, channel: BlockingChannel) -> None:

@@ -24,6 +24,7 @@ use super::error::{
 use super::link::{Ending, LinkId, Role};
 use crate::error::{Code, Fault, Result};
 use crate::publish::{InFlight, buffered_bytes_max, target};
+use crate::topology::REPLY_TO;
 
 /// The max-message-size of a publisher's link.
 pub(super) const MESSAGE_BYTES_MAX: usize = BODY_BYTES_MAX + SECTIONS_BYTES_MAX;
@@ -287,6 +288,7 @@ impl Connection {
                 routing_key.as_deref().or(message.subject()).unwrap_or_default(),
             ),
         };
+        let is_reply = exchange.is_empty() && key.starts_with(REPLY_TO);
         let is_hashed = || handle.routes_by_header(PROPERTY_PREFIX);
         let inbound = message.inbound(
             key.to_owned(),
@@ -315,13 +317,9 @@ impl Connection {
         if let Some(decoded) = &mut decoded {
             decoded.shrink_to(headers_bytes);
         }
-        Ok(InFlight::new(
-            id.0,
-            delivery_id.map(u64::from),
-            exchange,
-            pending,
-            decoded,
-        ))
+        let mut in_flight = InFlight::new(id.0, delivery_id.map(u64::from), exchange, pending, decoded);
+        in_flight.is_reply = is_reply;
+        Ok(in_flight)
     }
 
     /// Sends the outcomes of the publishes that are answered.
@@ -336,7 +334,8 @@ impl Connection {
             let link = self.link(id);
             let (session, is_ending) = (link.session, link.ending.is_some());
             let is_accepted = match &answer {
-                Ok(Reply::Published(published)) => published.unroutable.is_empty(),
+                Ok(Reply::Published(published)) => published.unroutable.is_empty() || publish.is_reply,
+                Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => publish.is_reply,
                 Ok(Reply::Overflowed(_)) | Err(_) => false,
                 Ok(_) => true,
             };
@@ -372,10 +371,11 @@ impl Connection {
                     let (counter, vhost) = (self.handle.counter(), &self.handle.client().vhost);
                     counter.unroutable(vhost, publish.exchange.as_ref(), delivery_id.is_some());
                     self.send_outcome(id, delivery_id, DeliveryState::Released(Released {}));
-                    if let Err(error) = answer
-                        && matches!(self.route(id), Some(Route::Fixed(Address::Queue(_))))
+                    if let Some(Route::Fixed(Address::Queue(queue) | Address::DeclaredQueue(queue))) =
+                        self.route(id)
                     {
-                        self.fail_link(id, Fault::from(error).with_condition(RESOURCE_DELETED))?;
+                        let deleted = refuse(RESOURCE_DELETED, format_args!("queue '{queue}' was deleted"));
+                        self.fail_link(id, deleted)?;
                     }
                 }
                 // It gets no outcome, and its shard refuses the link's later messages.
