@@ -72,6 +72,7 @@ def test_a_full_queue_rejects(client: Client, manage: ManagementLinks) -> None:
         ("sender", "/exchanges/missing/key", "amqp:not-found"),
         ("sender", "/amq/queue/missing", "amqp:not-found"),
         ("sender", "/queues/", "amqp:invalid-field"),
+        ("sender", "queues/jobs", "amqp:invalid-field"),
         ("sender", "/exchanges/amq.direct/a/b", "amqp:invalid-field"),
         ("receiver", "/queues/missing", "amqp:not-found"),
         ("receiver", "/exchanges/amq.direct", "amqp:invalid-field"),

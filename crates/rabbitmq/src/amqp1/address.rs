@@ -46,9 +46,8 @@ impl Address {
             ["", "topic", key] => Some(exchange("amq.topic", Some(key))),
             ["", "queue"] => Some(exchange("", None)),
             ["", "amq", "queue", name] => queue(name).map(Self::Queue),
-            ["", "queue", name] => queue(name).map(Self::DeclaredQueue),
-            ["", ..] => None,
-            _ => queue(text).map(Self::DeclaredQueue),
+            ["", "queue", name] | [name] => queue(name).map(Self::DeclaredQueue),
+            _ => None,
         };
         address.ok_or_else(|| invalid(text))
     }

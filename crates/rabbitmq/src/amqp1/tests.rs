@@ -227,6 +227,7 @@ fn addresses_of_both_versions_are_parsed() {
         "/exchanges/amq.default",
         "/exchanges/a/b/c",
         "/other",
+        "queues/jobs",
     ] {
         assert!(Address::parse(text).is_err(), "{text}");
     }
