@@ -69,9 +69,13 @@ def test_thousands_of_messages_pass_in_order(client: Client, manage: ManagementL
 
 def test_a_higher_priority_consumer_goes_first(client: Client, manage: ManagementLinks) -> None:
     queue = manage.queue()
+    high = client.receiver(queue, 3, properties={"rabbitmq:priority": int32(5)})
+    sender = client.sender(queue)
+    # A flow has no answer, so this delivery shows that the credit is in effect.
+    sender.publish(data())
+    high.receive()
     low = client.receiver(queue, 5)
-    high = client.receiver(queue, 2, properties={"rabbitmq:priority": int32(5)})
-    client.sender(queue).publish(*map(data, numbers(0, 3)))
+    sender.publish(*map(data, numbers(0, 3)))
     assert [high.receive().body, high.receive().body, low.receive().body] == numbers(0, 3)
 
 
