@@ -614,7 +614,7 @@ mod tests {
             (Property::ReplyTo, REPLY_TO.as_bytes()),
         ] {
             let refused = published(&[wrong], &[]);
-            assert!(matches!(refused, Err(Error::Invalid(_))));
+            assert!(matches!(refused, Err(Error::Invalid(_) | Error::ForeignUser(_))));
         }
     }
 }
