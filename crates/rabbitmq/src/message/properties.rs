@@ -15,7 +15,7 @@ use quorate_node::types::{
     DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, UserName,
 };
 
-use super::property_list::{Property, PropertyList};
+use super::property_list::{Property, PropertyList, without_sections};
 use super::{Error, Result, attempt, deaths};
 use crate::amqp1::{fits_frame, header_of_annotation};
 use crate::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
@@ -382,12 +382,6 @@ pub(super) fn outbound_from(
         .and_then(Result::ok)
         .unwrap_or_else(|| without_sections(&content.amqp_properties));
     (short(exchange), short(routing_key), properties)
-}
-
-/// Stored properties without the sections that follow those of an AMQP 1.0 message.
-fn without_sections(stored: &Bytes) -> Bytes {
-    let sections_bytes = PropertyList::parse_stored(stored).map_or(0, |(_, sections)| sections.len());
-    stored.slice(..stored.len() - sections_bytes)
 }
 
 /// The properties of a message that another protocol published.

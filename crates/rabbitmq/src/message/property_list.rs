@@ -67,23 +67,39 @@ pub fn timestamp(encoded: &[u8]) -> Option<u64> {
     ))
 }
 
+/// Stored properties without the sections that follow those of an AMQP 1.0 message.
+pub(super) fn without_sections(stored: &Bytes) -> Bytes {
+    let sections_bytes = read_values(stored, |_, _| {}).map_or(0, <[u8]>::len);
+    stored.slice(..stored.len() - sections_bytes)
+}
+
+/// Passes the place and the value of each property to `found`, and returns the bytes after the last one.
+fn read_values<'a>(mut encoded: &'a [u8], mut found: impl FnMut(usize, &'a [u8])) -> Result<&'a [u8]> {
+    let flags = encoded.try_get_u16().map_err(|_| Error::Malformed)?;
+    for (place, size) in SIZES.iter().enumerate() {
+        if flags & flag(place) != 0 {
+            found(place, take(&mut encoded, *size)?);
+        }
+    }
+    Ok(encoded)
+}
+
 impl<'a> PropertyList<'a> {
     /// Does not look into the headers.
     pub fn parse(encoded: &'a [u8]) -> Result<Self> {
-        let (list, rest) = Self::parse_stored(encoded)?;
-        rest.is_empty().then_some(list).ok_or(Error::Malformed)
+        // Every publish comes here, and a call of `parse_stored` would copy the list several times.
+        let mut list = Self::default();
+        match read_values(encoded, |place, value| list.0[place] = Some(value.into()))? {
+            [] => Ok(list),
+            _ => Err(Error::Malformed),
+        }
     }
 
     /// Parses those of a stored message. Also returns the sections that follow those of an AMQP 1.0 message.
-    pub(crate) fn parse_stored(mut encoded: &'a [u8]) -> Result<(Self, &'a [u8])> {
-        let flags = encoded.try_get_u16().map_err(|_| Error::Malformed)?;
+    pub(crate) fn parse_stored(encoded: &'a [u8]) -> Result<(Self, &'a [u8])> {
         let mut list = Self::default();
-        for (place, size) in SIZES.into_iter().enumerate() {
-            if flags & flag(place) != 0 {
-                list.0[place] = Some(take(&mut encoded, size)?.into());
-            }
-        }
-        Ok((list, encoded))
+        let sections = read_values(encoded, |place, value| list.0[place] = Some(value.into()))?;
+        Ok((list, sections))
     }
 
     pub(crate) fn encode(&self) -> Bytes {
