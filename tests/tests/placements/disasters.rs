@@ -45,12 +45,12 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
     nodes.restart(sick[0]).await?;
     nodes.leader().await?;
     let hasty = client.with_timeout(Duration::from_secs(3));
-    ensure!(
-        hasty
-            .publish("sick", "refused")
-            .await
-            .is_err_and(|error| !error.may_have_applied())
-    );
+    // The outcome is unknown if the client's time ends during one of its attempts.
+    let is_refused = async || match hasty.publish("sick", "refused").await {
+        Err(error) if error.may_have_applied() => None,
+        known => Some(known.is_err()),
+    };
+    ensure!(nodes.wait_until("a known outcome", is_refused).await?);
     let names_the_shard = async || {
         let obstacles = client.explain_queue("sick").await.ok()?.obstacles;
         (obstacles.first()?.kind == "shard-unavailable").then_some(())
