@@ -332,11 +332,16 @@ fn divide(prefetch: u32, shares: &[Share], now: Instant) -> Vec<u32> {
             )
         });
     }
+    add_evenly(rest, &takers, &mut targets);
+    targets
+}
+
+/// Adds `credit` to the targets of the `takers`, in equal parts. The first takers get the remainder.
+pub(super) fn add_evenly(credit: u32, takers: &[usize], targets: &mut [u32]) {
     let count = takers.len() as u32;
     for (rank, place) in (0..).zip(takers) {
-        targets[place] += rest / count + u32::from(rank < rest % count);
+        targets[*place] += credit / count + u32::from(rank < credit % count);
     }
-    targets
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::Session;
-use super::credit::{LEND_AFTER, TURN};
+use super::credit::{LEND_AFTER, TURN, add_evenly};
 use super::hosted::Shared;
 use crate::common::error::BrokerError;
 use crate::common::task::Task;
@@ -409,10 +409,7 @@ fn divide(total: u32, shares: &[Share], now: Instant) -> Vec<u32> {
         takers.retain(|place| shares[*place].usage.has_backlog);
     }
     takers.sort_by_key(|place| (targets[*place], shares[*place].raised_at));
-    let count = takers.len() as u32;
-    for (rank, place) in (0..).zip(takers) {
-        targets[place] += rest / count + u32::from(rank < rest % count);
-    }
+    add_evenly(rest, &takers, &mut targets);
     targets
 }
 
