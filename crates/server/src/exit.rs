@@ -125,15 +125,15 @@ pub(crate) fn now(code: i32) -> ! {
     std::process::exit(code)
 }
 
-/// Replaces this process by one with the same arguments and process id, and one more variable. Returns only if that fails.
-pub(crate) fn restart_with(variable: &str, value: &str) -> io::Error {
+/// Replaces this process by one with the same arguments and process id, and more variables. Returns only if that fails.
+pub(crate) fn restart_with<'a>(variables: impl IntoIterator<Item = (&'a str, &'a str)>) -> io::Error {
     // The file may have been replaced or deleted since the start.
     let program = env::current_exe().ok().filter(|path| path.exists());
     let mut arguments = env::args_os();
     Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()))
         .arg0(arguments.next().unwrap_or_default())
         .args(arguments)
-        .env(variable, value)
+        .envs(variables)
         .exec()
 }
 

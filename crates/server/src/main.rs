@@ -95,7 +95,7 @@ fn run_command() -> ExitCode {
 
 fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     // Before the configuration is read, which may come from a pipe.
-    allocator::restart_with_purge_delay(args.memory_max());
+    allocator::restart_with_settings(args.memory_max());
     telemetry::start_output()?;
     // Load the configuration and start logging.
     if let Some(parent) = args.die_with_parent {

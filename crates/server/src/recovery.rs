@@ -169,7 +169,7 @@ pub(crate) async fn stopped(config: &Config, node: Node, failure: Failure) -> Fa
                 piped_file: config.piped_file.clone(),
             };
             output::flush();
-            let error = exit::restart_with(RESTART_VARIABLE, &serde_json::json!(restart).to_string());
+            let error = exit::restart_with([(RESTART_VARIABLE, &*serde_json::json!(restart).to_string())]);
             let problem = format!(
                 "restart for a recovery: {error}; start this node, and repeat `quorate cluster recover`"
             );
