@@ -112,6 +112,9 @@ enum KindArg {
     /// Route to one binding: the hash of the routing key, modulo the number of bindings
     #[value(name = "x-modulus-hash", alias = "modulus-hash")]
     ModulusHash,
+    /// Route to one of the bound queues, at random
+    #[value(name = "x-local-random", alias = "local-random")]
+    LocalRandom,
 }
 
 pub(crate) async fn run(args: ExchangeArgs, context: &Context) -> Result<(), Failure> {
@@ -301,6 +304,7 @@ impl From<KindArg> for ExchangeKind {
             KindArg::Headers => Self::Headers,
             KindArg::ConsistentHash => Self::ConsistentHash,
             KindArg::ModulusHash => Self::ModulusHash,
+            KindArg::LocalRandom => Self::LocalRandom,
         }
     }
 }

@@ -35,6 +35,8 @@ pub enum ExchangeKind {
     ConsistentHash,
     /// Routes to one binding: the hash of the routing key, modulo the number of bindings.
     ModulusHash,
+    /// Routes to one of the bound queues, at random. The key of a binding is empty.
+    LocalRandom,
 }
 
 /// Settings of an exchange.
@@ -356,13 +358,14 @@ impl DeleteExchange {
 }
 
 impl ExchangeKind {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::Direct,
         Self::Fanout,
         Self::Topic,
         Self::Headers,
         Self::ConsistentHash,
         Self::ModulusHash,
+        Self::LocalRandom,
     ];
 
     /// Returns the name used on the command line, such as `direct` or `x-consistent-hash`.
@@ -375,6 +378,7 @@ impl ExchangeKind {
             Self::Headers => "headers",
             Self::ConsistentHash => "x-consistent-hash",
             Self::ModulusHash => "x-modulus-hash",
+            Self::LocalRandom => "x-local-random",
         }
     }
 
@@ -386,6 +390,7 @@ impl ExchangeKind {
             Self::Headers => v1::ExchangeKind::Headers,
             Self::ConsistentHash => v1::ExchangeKind::ConsistentHash,
             Self::ModulusHash => v1::ExchangeKind::ModulusHash,
+            Self::LocalRandom => v1::ExchangeKind::LocalRandom,
         }
     }
 }
@@ -403,7 +408,7 @@ impl FromStr for ExchangeKind {
         let mut kinds = Self::ALL.into_iter();
         kinds.find(|kind| kind.as_str() == name).ok_or_else(|| {
             Error::Invalid(format!(
-                "{name:?} is not an exchange kind; use direct, fanout, topic, headers, x-consistent-hash or x-modulus-hash"
+                "{name:?} is not an exchange kind; use direct, fanout, topic, headers, x-consistent-hash, x-modulus-hash or x-local-random"
             ))
         })
     }

@@ -14,7 +14,7 @@ pub struct Exchange {
     pub bindings: Vec<Binding>,
     /// Messages discarded as duplicates by their dedup id.
     pub duplicates: u64,
-    /// `direct`, `fanout`, `topic`, `headers`, `x-consistent-hash` or `x-modulus-hash`.
+    /// `direct`, `fanout`, `topic`, `headers`, `x-consistent-hash`, `x-modulus-hash` or `x-local-random`.
     pub kind: Option<&'static str>,
     /// The name within its vhost.
     pub name: String,

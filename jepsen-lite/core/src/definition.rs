@@ -55,6 +55,15 @@ pub enum ExchangeKind {
     Topic,
     Headers,
     ConsistentHash,
+    LocalRandom,
+}
+
+impl ExchangeKind {
+    /// Whether the broker chooses one of the bindings for each message.
+    #[must_use]
+    pub fn chooses_one(self) -> bool {
+        matches!(self, Self::ConsistentHash | Self::LocalRandom)
+    }
 }
 
 /// What a queue's settings, or an operator's step, allow the broker to do.

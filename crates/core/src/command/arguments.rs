@@ -148,6 +148,8 @@ pub enum ExchangeKind {
     ConsistentHash,
     /// To one binding: the hash of the routing key, modulo the number of bindings.
     ModulusHash,
+    /// To one of the bound queues, at random. Every node serves every queue, so all of them count as local.
+    LocalRandom,
 }
 
 /// From an exchange to a queue or an exchange. Two that differ in any part are

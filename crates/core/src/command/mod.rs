@@ -581,7 +581,12 @@ impl Command {
                 MachineVersion::V6
             }
             Self::SetPolicy(policy) if policy.queue.needs_v6() => MachineVersion::V6,
-            Self::ChangeReader { .. } | Self::SetLinkCredit { .. } => MachineVersion::V6,
+            Self::DeclareExchange {
+                kind: ExchangeKind::LocalRandom,
+                ..
+            }
+            | Self::ChangeReader { .. }
+            | Self::SetLinkCredit { .. } => MachineVersion::V6,
             Self::Settle { settlements } | Self::Transact { settlements, .. }
                 if (settlements.iter())
                     .any(|settlement| matches!(settlement.verdict, Verdict::Annotate(_))) =>

@@ -365,16 +365,7 @@ impl StateMachine {
         if self.exchanges.existing(source).bindings.contains(binding) {
             return Ok(Reply::Created(false));
         }
-        if self.exchanges.existing(source).head.kind == ExchangeKind::ConsistentHash
-            && hash::weight(binding).is_none()
-        {
-            let problem = format!(
-                "a consistent-hash exchange takes a weight from 1 to {}, not {:?}",
-                u32::MAX,
-                binding.routing_key
-            );
-            return Err(invalid("routing_key", problem));
-        }
+        binding.check_for(self.exchanges.existing(source).head.kind)?;
         if self.exchanges.bindings >= limits::BINDINGS_MAX {
             return Err(Rejection::LimitExceeded(format!(
                 "{} bindings",

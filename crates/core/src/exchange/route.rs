@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::{ExchangeId, Headers, Node, Router};
-use crate::command::{Destination, NewMessage, Publish};
+use super::{ExchangeId, Headers, Node};
+use crate::command::{Destination, ExchangeKind, NewMessage, Publish};
 use crate::ids::{ExchangeName, QueueId, QueueName};
 use crate::limits::ROUTE_STEPS_MAX;
 use crate::state_machine::StateMachine;
@@ -79,13 +79,17 @@ impl StateMachine {
                 continue;
             }
             let (is_bound, hashes_header) = (!exchange.bindings.is_empty(), settings.hash_header.is_some());
-            let (by_key, by_headers) = match exchange.router {
-                Router::Fanout(_) => (false, false),
-                Router::Headers(_) => (false, is_bound),
+            let (by_key, by_headers) = match exchange.head.kind {
+                ExchangeKind::Fanout | ExchangeKind::LocalRandom => (false, false),
+                ExchangeKind::Headers => (false, is_bound),
                 _ => (is_bound, is_bound && hashes_header),
             };
             routed.has_read_key |= by_key || settings.by_queue_name;
             routed.has_read_headers |= by_headers;
+            let hashed = match exchange.head.kind {
+                ExchangeKind::LocalRandom => Some(self.random_key(id, routed).into()),
+                _ => settings.hash_header.as_ref().map(|name| headers.hashed(name)),
+            };
             let (mut fitted, steps_left) = (false, steps_max.saturating_sub(routed.steps));
             let mut follow = |node| {
                 fitted = true;
@@ -99,12 +103,6 @@ impl StateMachine {
                 }
             };
             let mut searched = 0;
-            let hashed = exchange
-                .head
-                .settings
-                .hash_header
-                .as_ref()
-                .map(|name| headers.hashed(name));
             let extra = if exchange.router.hashes() { &[] } else { keys.extra };
             for key in
                 std::iter::once(hashed.as_deref().unwrap_or(keys.own)).chain(extra.iter().map(String::as_str))
@@ -145,6 +143,14 @@ impl StateMachine {
                 }
             }
         }
+    }
+
+    /// The value that a random exchange hashes for its next message: the same on every node, and another one for each message.
+    /// It includes the entry's index, so that a message that a full queue has refused gets another choice when it is sent again.
+    fn random_key(&self, exchange: ExchangeId, routed: &Routed) -> String {
+        let uncounted = routed.flows.get(&exchange).map_or(0, |flow| flow.received);
+        let received = self.exchanges.existing(exchange).head.received + uncounted;
+        format!("{}.{received}", self.index)
     }
 
     /// [`route`](Self::route) for a message that is being published.

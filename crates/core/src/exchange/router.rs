@@ -38,7 +38,8 @@ impl Router {
             ExchangeKind::Topic => Self::Topic(Trie::default()),
             ExchangeKind::Headers => Self::Headers(BTreeSet::new()),
             ExchangeKind::ConsistentHash => Self::ConsistentHash(BTreeMap::new()),
-            ExchangeKind::ModulusHash => Self::ModulusHash(BTreeMap::new()),
+            // A random choice is the hash of a value that differs for each message.
+            ExchangeKind::ModulusHash | ExchangeKind::LocalRandom => Self::ModulusHash(BTreeMap::new()),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Validation of exchange settings and bindings.
 
-use crate::command::{Binding, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch};
+use super::hash;
+use crate::command::{Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch};
 use crate::dedup::Span;
 use crate::limits;
 use crate::outcome::Rejection;
@@ -50,13 +51,14 @@ impl ExchangeSettings {
 
 impl ExchangeKind {
     /// Every one.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Direct,
         Self::Fanout,
         Self::Topic,
         Self::Headers,
         Self::ConsistentHash,
         Self::ModulusHash,
+        Self::LocalRandom,
     ];
     /// As in the public API.
     #[must_use]
@@ -68,6 +70,7 @@ impl ExchangeKind {
             Self::Headers => "headers",
             Self::ConsistentHash => "x-consistent-hash",
             Self::ModulusHash => "x-modulus-hash",
+            Self::LocalRandom => "x-local-random",
         }
     }
 }
@@ -87,6 +90,30 @@ impl Binding {
             |(name, value): (&String, &Option<String>)| name.len() + value.as_ref().map_or(0, String::len);
         let bytes: usize = wanted.headers.iter().map(bytes).sum();
         check_header_bytes(bytes, limits::HEADER_BYTES_MAX)
+    }
+
+    /// The key and the destination suit an exchange of this kind.
+    pub(super) fn check_for(&self, kind: ExchangeKind) -> Result<(), Rejection> {
+        let key = &self.routing_key;
+        match kind {
+            ExchangeKind::ConsistentHash if hash::weight(self).is_none() => {
+                let max = u32::MAX;
+                let problem =
+                    format!("a consistent-hash exchange takes a weight from 1 to {max}, not {key:?}");
+                Err(invalid("routing_key", problem))
+            }
+            ExchangeKind::LocalRandom if !key.is_empty() => {
+                let problem = format!("a local random exchange takes only the empty key, not {key:?}");
+                Err(invalid("routing_key", problem))
+            }
+            ExchangeKind::LocalRandom if matches!(self.destination, Destination::Exchange(_)) => {
+                Err(invalid(
+                    "destination",
+                    "a local random exchange routes only to queues".to_owned(),
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 }
 

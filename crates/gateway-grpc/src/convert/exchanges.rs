@@ -22,9 +22,10 @@ pub(crate) fn exchange_kind(kind: i32) -> Result<ExchangeKind, BrokerError> {
         Ok(v1::ExchangeKind::Headers) => Ok(ExchangeKind::Headers),
         Ok(v1::ExchangeKind::ConsistentHash) => Ok(ExchangeKind::ConsistentHash),
         Ok(v1::ExchangeKind::ModulusHash) => Ok(ExchangeKind::ModulusHash),
+        Ok(v1::ExchangeKind::LocalRandom) => Ok(ExchangeKind::LocalRandom),
         Ok(v1::ExchangeKind::Unspecified) | Err(_) => Err(invalid(
             "kind",
-            "must be one of direct, fanout, topic, headers, x-consistent-hash and x-modulus-hash",
+            "must be one of direct, fanout, topic, headers, x-consistent-hash, x-modulus-hash and x-local-random",
         )),
     }
 }
@@ -92,6 +93,7 @@ pub(crate) fn exchange_info(view: ExchangeView) -> v1::ExchangeInfo {
         ExchangeKind::Headers => v1::ExchangeKind::Headers,
         ExchangeKind::ConsistentHash => v1::ExchangeKind::ConsistentHash,
         ExchangeKind::ModulusHash => v1::ExchangeKind::ModulusHash,
+        ExchangeKind::LocalRandom => v1::ExchangeKind::LocalRandom,
     };
     v1::ExchangeInfo {
         name: view.name.to_string(),

@@ -19,7 +19,7 @@ import { publishToExchange } from "./publish.js";
  */
 
 const ROWS_MAX = 200;
-const KINDS = ["direct", "topic", "fanout", "headers", "x-consistent-hash", "x-modulus-hash"];
+const KINDS = ["direct", "topic", "fanout", "headers", "x-consistent-hash", "x-modulus-hash", "x-local-random"];
 
 /**
  * @param {View} view

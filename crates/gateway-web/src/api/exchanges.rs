@@ -20,7 +20,7 @@ use crate::problem::{Problem, Result};
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ExchangeInput {
-    /// `direct`, `fanout`, `topic`, `headers`, `x-consistent-hash` or `x-modulus-hash`. A new exchange needs it, and it
+    /// `direct`, `fanout`, `topic`, `headers`, `x-consistent-hash`, `x-modulus-hash` or `x-local-random`. A new exchange needs it, and it
     /// cannot be changed.
     kind: Option<String>,
     alternate_exchange: Option<String>,

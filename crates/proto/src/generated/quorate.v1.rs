@@ -2408,6 +2408,8 @@ pub enum ExchangeKind {
     ConsistentHash = 5,
     /// To one binding: the hash of the routing key, modulo the number of bindings. Needs machine version 3.
     ModulusHash = 6,
+    /// To one of the bound queues, at random. A binding's key is empty. Needs machine version 6.
+    LocalRandom = 7,
 }
 impl ExchangeKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2423,6 +2425,7 @@ impl ExchangeKind {
             Self::Headers => "EXCHANGE_KIND_HEADERS",
             Self::ConsistentHash => "EXCHANGE_KIND_CONSISTENT_HASH",
             Self::ModulusHash => "EXCHANGE_KIND_MODULUS_HASH",
+            Self::LocalRandom => "EXCHANGE_KIND_LOCAL_RANDOM",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2435,6 +2438,7 @@ impl ExchangeKind {
             "EXCHANGE_KIND_HEADERS" => Some(Self::Headers),
             "EXCHANGE_KIND_CONSISTENT_HASH" => Some(Self::ConsistentHash),
             "EXCHANGE_KIND_MODULUS_HASH" => Some(Self::ModulusHash),
+            "EXCHANGE_KIND_LOCAL_RANDOM" => Some(Self::LocalRandom),
             _ => None,
         }
     }

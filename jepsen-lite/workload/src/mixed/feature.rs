@@ -45,7 +45,7 @@ features! {
     NewBindings "new_bindings",
     /// Exclusive, auto-delete and expiring queues.
     TemporaryQueues "temporary_queues",
-    /// Topic, headers and hash exchanges, and a binding between exchanges.
+    /// Topic, headers, hash and random exchanges, and a binding between exchanges.
     ExchangeKinds "exchange_kinds",
     /// An alternate exchange.
     AlternateExchange "alternate_exchange",

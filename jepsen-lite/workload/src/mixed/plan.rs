@@ -221,6 +221,12 @@ impl Plan {
                 None,
                 &[("1", JOBS), ("2", MAILS)],
             );
+            self.add_exchange(
+                "at-random",
+                ExchangeKind::LocalRandom,
+                None,
+                &[("", JOBS), ("", MAILS)],
+            );
             for (exchange, key) in [
                 ("by-topic", "a.b"),
                 ("by-topic", "c.d"),
@@ -229,6 +235,7 @@ impl Plan {
                 ("by-header", "e"),
                 ("by-hash", "a"),
                 ("by-hash", "b"),
+                ("at-random", "a"),
             ] {
                 self.add_route(exchange, &[key]);
             }

@@ -280,6 +280,7 @@ impl<'a> Admin<'a> {
             ExchangeKind::Topic => "topic",
             ExchangeKind::Headers => "headers",
             ExchangeKind::ConsistentHash => "x-consistent-hash",
+            ExchangeKind::LocalRandom => "x-local-random",
         };
         if exchange.is_delaying {
             arguments["x-delayed-type"] = json!(std::mem::replace(&mut kind, "x-delayed-message"));

@@ -124,7 +124,7 @@ ALLOWED = (
         "are not strings match by their text, and bytes that are not UTF-8 match and hash alike. A "
         "`mandatory` direct reply to a client that is gone is returned.",
         [
-            matchers.other_hash,
+            matchers.other_choice,
             matchers.hash_binding_remains,
             matchers.other_consumer,
             matchers.next_active_consumer_waits,
@@ -161,7 +161,6 @@ ALLOWED = (
         "paths of the [management API](management-api.md). "
         "`connection.update-secret` renews only the "
         "[token of an identity provider](identity-providers.md#renewal-and-expiry).",
-        [matchers.unsupported],
     ),
 )
 

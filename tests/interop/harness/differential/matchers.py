@@ -242,15 +242,17 @@ def death_key_that_is_also_bcc(case: Difference, path: Path) -> bool:
     return is_bcc and (is_replaced or Counter(theirs) == Counter(ours))
 
 
-def other_hash(case: Difference) -> bool:
+def other_choice(case: Difference) -> bool:
     """An exchange chose another of its destinations. If all of them keep messages, the totals must agree."""
     declares = case.steps("exchange.declare")
-    hashing = {step.fields["exchange"] for step in declares if step.fields["type"].endswith("-hash")}
+    choosing = {
+        step.fields["exchange"] for step in declares if step.fields["type"].endswith(("-hash", "-random"))
+    }
     destinations = defaultdict(set)
     for index, step in enumerate(case.steps("queue.bind") + case.steps("exchange.bind")):
         source = step.fields.get("source", step.fields.get("exchange"))
         destinations[source].add(step.fields.get("queue") or step.fields.get("destination") or index)
-    if not any(len(destinations[name]) > 1 for name in hashing) or case.errors[0] != case.errors[1]:
+    if not any(len(destinations[name]) > 1 for name in choosing) or case.errors[0] != case.errors[1]:
         return False
     may_drop = _has_length_limit(case) or any(
         step.starts_timer or step.fields.get("queue") == "" for step in case.program
@@ -334,10 +336,6 @@ def too_many_keys(case: Difference) -> bool:
 
 def unbind_of_locked_queue(case: Difference) -> bool:
     return case.errors == [None, 405] and case.step.method == "queue.unbind"
-
-
-def unsupported(case: Difference) -> bool:
-    return case.errors == [None, 406] and case.step.fields.get("type") == "x-local-random"
 
 
 def stale_count_of_stream(case: Difference, path: Path) -> bool:

@@ -31,9 +31,10 @@ PATTERN = Choice(
     ["a", "b", "#", "*", "a.*", "a.#", "#.b"], [*KEY.odd, "#.#", "*.*", "#.*", "a*", "a.#.b", "a.b.#"]
 )
 WEIGHT = Choice(["1", "2", "10"], ["0", "-1", "+1", "1.5", "", "a", "1000"])
+EMPTY_KEY = Choice([""], ["a"])
 EXCHANGE_TYPE = Choice(
-    ["direct", "fanout", "topic", "headers"] * 3 + ["x-consistent-hash", "x-modulus-hash"],
-    ["", "Direct", "x-unknown", "x-local-random"],
+    ["direct", "fanout", "topic", "headers"] * 3 + ["x-consistent-hash", "x-modulus-hash", "x-local-random"],
+    ["", "Direct", "x-unknown"],
 )
 
 EVERY_TYPE = [

@@ -1,4 +1,4 @@
-//! The rules of machine version 3 that follow RabbitMQ.
+//! The rules that follow RabbitMQ.
 
 use std::collections::BTreeMap;
 
@@ -351,6 +351,50 @@ fn a_hash_exchange_gives_each_message_to_one_queue_by_its_key_or_its_header() {
             if_unused: false,
         });
         assert!(!log.broker.routes_by_header(""));
+    }
+}
+
+#[test]
+fn a_random_exchange_spreads_equal_messages_and_does_not_stay_with_a_full_queue() {
+    let declare = Command::DeclareExchange {
+        name: exchange("spread"),
+        kind: ExchangeKind::LocalRandom,
+        settings: ExchangeSettingsPatch::default(),
+    };
+    assert_eq!(declare.machine_version(), MachineVersion::V6);
+    let mut log = Log::at(MachineVersion::V6);
+    log.run(declare);
+    for name in ["a", "b", "c"] {
+        log.declare(name, SettingsPatch::default());
+        log.run(Command::Bind(binding("spread", name, "")));
+    }
+    let publish =
+        |count| Command::Publish(through("spread", vec![with_header("key", "", ("n", "1")); count]));
+    log.run(publish(300));
+    let ready = ["a", "b", "c"].map(|name| log.counts(name).ready);
+    assert_eq!(ready.iter().sum::<u64>(), 300);
+    assert!(ready.iter().all(|ready| *ready > 70), "{ready:?}");
+
+    let is_full = SettingsPatch {
+        length_max: Some(1),
+        ..SettingsPatch::default()
+    };
+    log.declare("full", is_full);
+    log.publish("full", &[0]);
+    log.run(Command::Bind(binding("spread", "full", "")));
+    let accepted = (0..100).filter(|_| log.outcome(publish(1)).is_ok()).count();
+    assert!((60..90).contains(&accepted), "{accepted}");
+
+    let to_exchange = Binding {
+        destination: Destination::Exchange(exchange("spread")),
+        ..binding("spread", "a", "")
+    };
+    for refused in [binding("spread", "a", "key"), to_exchange] {
+        let outcome = log.outcome(Command::Bind(refused));
+        assert!(
+            matches!(outcome, Err(Rejection::InvalidArgument { .. })),
+            "{outcome:?}"
+        );
     }
 }
 

@@ -25,7 +25,7 @@ use self::settlements::{Connections, Settled};
 use super::Finding;
 use super::placed::Checked;
 use crate::audit::Audit;
-use crate::definition::{Definition, ExchangeKind, Permit};
+use crate::definition::{Definition, Permit};
 use crate::history::{Act, History, Item, Mark, NEVER, Outcome, Publish};
 use crate::run::Run;
 use crate::schedule::Fault;
@@ -122,9 +122,7 @@ impl<'a> Mixed<'a> {
                     finding.add(format!("{described} did not enter {queue}"));
                 }
                 let exchange = self.topology.exchange(&publish.queue);
-                if exchange.is_some_and(|exchange| exchange.kind == ExchangeKind::ConsistentHash)
-                    && entered.is_empty()
-                {
+                if exchange.is_some_and(|exchange| exchange.kind.chooses_one()) && entered.is_empty() {
                     finding.add(format!("{described} entered no queue"));
                 }
             }

@@ -155,7 +155,7 @@ impl<'a> Topology<'a> {
                     .keys
                     .iter()
                     .any(|text| matches_topic(&words(key), &words(text))),
-                ExchangeKind::ConsistentHash => certainty == Certainty::Possibly,
+                ExchangeKind::ConsistentHash | ExchangeKind::LocalRandom => certainty == Certainty::Possibly,
             }
         };
         let has_destination = |binding: &Defined<'_>| {

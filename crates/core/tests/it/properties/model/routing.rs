@@ -175,7 +175,9 @@ impl Model {
 
 fn fits(kind: ExchangeKind, binding: &Binding, routing_fields: &RoutingFields) -> bool {
     match kind {
-        ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash => unreachable!("random logs have none"),
+        ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash | ExchangeKind::LocalRandom => {
+            unreachable!("random logs have none")
+        }
         ExchangeKind::Direct => binding.routing_key == routing_fields.routing_key,
         ExchangeKind::Fanout => true,
         ExchangeKind::Topic => matches(&words(&binding.routing_key), &words(&routing_fields.routing_key)),
