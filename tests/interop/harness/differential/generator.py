@@ -195,7 +195,11 @@ class Generator:
             if step.fields["exchange"] == source
         ]
         kind = kinds[0] if kinds else ""
-        keys = {"topic": values.PATTERN, "x-consistent-hash": values.WEIGHT, "x-local-random": values.EMPTY_KEY}
+        keys = {
+            "topic": values.PATTERN,
+            "x-consistent-hash": values.WEIGHT,
+            "x-local-random": values.EMPTY_KEY,
+        }
         key = self._pick(keys.get(kind, values.KEY))
         has_arguments = kind == "headers" or self._chance(0.1)
         return {
