@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::body;
 use crate::cluster::Effect;
-use crate::definition::{DeadLetterRoute, Exchange};
+use crate::definition::{DeadLetterRoute, Exchange, ExchangeKind};
 use crate::history::{Delivery, MessageId, Operation, Settle, SettleKind};
 use crate::judge::judge;
 use crate::run::Facts;
