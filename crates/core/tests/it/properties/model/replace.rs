@@ -83,6 +83,8 @@ impl Model {
         }
         let newest = removed.iter().map(|old| old.id).max();
         if is_cancel {
+            // An exchange's window may remember the cancel, which no queue keeps.
+            self.remember_removal(&new, RemovalReason::Deleted);
             return newest;
         }
         self.evict_to_fit(queue, 1, new.bytes.into(), &[]);
