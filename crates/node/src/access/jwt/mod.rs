@@ -197,52 +197,56 @@ impl Access {
         token: &Jwt<'_>,
         grace: Millis,
     ) -> Result<Result<Accepted, Refusal>, BrokerError> {
-        if let Ok(accepted) = self.verify_locally(token, grace, &mut Vec::new()) {
+        if let Ok(accepted) = self.verify_locally(token, grace) {
             return Ok(Ok(accepted));
         }
         self.root.confirm_refusal().await?;
         let mut stored = self.fetches.stored.subscribe();
-        let mut lacking_key = Vec::new();
-        let result = self.verify_locally(token, grace, &mut lacking_key);
+        let (mut issuers, mut lacking_key) = (self.issuers(), Vec::new());
+        let result = self.verify_under(issuers.clone(), token, grace, &mut lacking_key);
         if result.is_ok() || lacking_key.is_empty() {
             return Ok(result);
         }
-        let fetched = join_all(lacking_key.iter().map(|name| self.fetches.request(name)));
+        let fetch = || join_all(lacking_key.iter().map(|name| self.fetches.request(name)));
         let has_failed = |name| self.fetches.failures.lock().contains_key(name);
         let within = match lacking_key.iter().all(has_failed) {
             true => KEY_AFTER_FAILURE_WITHIN,
             false => KEY_WITHIN,
         };
-        let mut fetched = pin!(tokio::time::timeout(within, fetched));
+        let (mut fetched, mut expired) = (pin!(fetch()), pin!(tokio::time::sleep(within)));
         loop {
             // A fetch that was already running may bring the key sooner.
-            let is_final = tokio::select! {
+            let has_ended = tokio::select! {
                 biased;
+                () = &mut expired => return Ok(self.verify_locally(token, grace)),
                 _ = &mut fetched => true,
                 _ = stored.changed() => false,
             };
-            let result = self.verify_locally(token, grace, &mut Vec::new());
-            if is_final || result.is_ok() {
+            let present = self.issuers();
+            let result = self.verify_under(present.clone(), token, grace, &mut Vec::new());
+            // A new address drops the issuer's keys, and the result of a fetch from the former address.
+            let source = |of: &Issuers, name| of.get(name).map(|issuer| issuer.settings.source());
+            let has_new_source = |name| source(&issuers, name) != source(&present, name);
+            if result.is_ok() || has_ended && !lacking_key.iter().any(has_new_source) {
                 return Ok(result);
+            }
+            if has_ended {
+                issuers = present;
+                fetched.set(fetch());
             }
         }
     }
 
-    /// Tries each issuer of this node's state. Lists those that might have the token's key after a fetch.
-    fn verify_locally(
-        &self,
-        token: &Jwt<'_>,
-        grace: Millis,
-        lacking_key: &mut Vec<IssuerName>,
-    ) -> Result<Accepted, Refusal> {
-        self.verify_under(self.issuers(), token, grace, lacking_key)
+    /// Tries each issuer of this node's state.
+    fn verify_locally(&self, token: &Jwt<'_>, grace: Millis) -> Result<Accepted, Refusal> {
+        self.verify_under(self.issuers(), token, grace, &mut Vec::new())
     }
 
     pub(super) fn issuers(&self) -> Issuers {
         self.root.consensus.with_state(|state| state.issuers().clone())
     }
 
-    /// As [`verify_locally`](Self::verify_locally), with these issuers.
+    /// Tries each of these issuers. Lists those that might have the token's key after a fetch.
     pub(super) fn verify_under(
         &self,
         issuers: Issuers,

@@ -13,7 +13,6 @@ mod provider;
 mod settings;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -65,7 +64,7 @@ pub(crate) async fn keep_keys_current(groups: RaftGroups) {
             .lock()
             .retain(|name, _| issuers.contains_key(name));
         let (is_leading, mut wake_at) = (root.is_leading(), Instant::now() + CHECK_EVERY);
-        for (name, issuer) in issuers {
+        for name in issuers.into_keys() {
             let last = last_fetches.get_mut(&name).map(|last| {
                 last.was_leading &= is_leading;
                 &*last
@@ -93,7 +92,7 @@ pub(crate) async fn keep_keys_current(groups: RaftGroups) {
                         was_leading: is_leading,
                     };
                     last_fetches.insert(name.clone(), started);
-                    running.push(Box::pin(refresh(&groups, name, issuer)));
+                    running.push(Box::pin(refresh(&groups, name)));
                 }
             }
         }
@@ -107,10 +106,14 @@ pub(crate) async fn keep_keys_current(groups: RaftGroups) {
 }
 
 /// Returns the issuer's name.
-async fn refresh(groups: &RaftGroups, name: IssuerName, issuer: Arc<Issuer>) -> IssuerName {
+async fn refresh(groups: &RaftGroups, name: IssuerName) -> IssuerName {
     let _request = groups.access().fetches.requests.lock().remove(&name);
-    let fetched = provider::fetch(&issuer.settings).await;
-    record_fetch(groups, &name, &issuer.settings, fetched).await;
+    // Read after the request is taken, so the settings are no older than those that its callers have seen.
+    let issuer = groups.look_at_root(|state| state.issuers().get(&name).cloned());
+    if let Some(issuer) = issuer.filter(|issuer| issuer.settings.has_source()) {
+        let fetched = provider::fetch(&issuer.settings).await;
+        record_fetch(groups, &name, &issuer.settings, fetched).await;
+    }
     name
 }
 
