@@ -28,10 +28,11 @@ SLOW_FLUSH_S = 0.2
 # Each vhost has a queue `jobs` with this many dead messages, to expose a query that mixes vhosts or nodes.
 DEAD_COUNTS = {"/": 2, "shop": 3}
 TROUBLED = ["paused", "stuck", "unread"]
+STREAM = "visits"
 DELAY_QUEUE = "wait"
 FINDING_ALERTS = {"QuorateQueueFull", "QuorateConsumerStuck", "QuorateQueuePaused", "QuorateNoConsumer"}
 LOSS_ALERTS = {"QuorateScheduleRefused", "QuorateScheduleUnroutable", "QuorateUnroutableMessages"}
-ALERTS = FINDING_ALERTS | LOSS_ALERTS
+ALERTS = FINDING_ALERTS | LOSS_ALERTS | {"QuorateReaderNearRetention"}
 # A healthy cluster without TLS and standbys has no such series. The Rust tests check their names.
 ABSENT = ("quorate_node_finding", "quorate_certificate_expiry_seconds", "quorate_standby_")
 
@@ -95,10 +96,16 @@ def troubled_queues(cluster: Cluster) -> Iterator[None]:
     cluster.cli("cron", "add", "poll", "--queue=unread", "--every=1s", "--body=x")
     cluster.cli("exchange", "declare", "unbound", "--kind=fanout")
     cluster.cli("cron", "add", "digest", "--exchange=unbound", "--every=200ms", "--body=x")
+    cluster.cli("queue", "declare", STREAM, "--type=stream", "--max-age=1s")
+    cluster.cli("reader", "reset", STREAM, "billing", "--to=first")
+    cluster.cli("publish", STREAM, "--count=2")
     cluster.cli("queue", "declare", DELAY_QUEUE, "--message-ttl=1h", "--dead-letter=jobs")
     cluster.cli("publish", DELAY_QUEUE, "--body=x")
     with pika.BlockingConnection(pika.URLParameters(cluster.nodes[0].url)) as connection:
-        connection.channel().basic_consume("stuck", lambda *_: None)
+        channel = connection.channel()
+        channel.basic_qos(prefetch_count=10)
+        for queue in ("stuck", STREAM):
+            channel.basic_consume(queue, lambda *_: None)
         yield
 
 
@@ -152,9 +159,9 @@ def check_boards(cluster: Cluster) -> None:
             for board in boards.values()
             for variable in board["templating"]["list"]
         }
-        others = [*TROUBLED, DELAY_QUEUE] if vhost == "/" else []
+        others = [*TROUBLED, STREAM, DELAY_QUEUE] if vhost == "/" else []
         assert options == {"vhost": list(DEAD_COUNTS), "queue": ["jobs", *others]}
-    assert values(queries["cluster", "Queues", "A", "/"]) == [len(DEAD_COUNTS) + len(TROUBLED) + 1]
+    assert values(queries["cluster", "Queues", "A", "/"]) == [len(DEAD_COUNTS) + len(TROUBLED) + 2]
     wait_for("one leader", lambda: values(queries["cluster", "Leaders", "A", "/"]) == [1], TIMEOUT_S)
 
 
