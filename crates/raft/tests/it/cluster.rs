@@ -143,6 +143,12 @@ impl Cluster {
             place.start().await;
         }
         cluster.leader().await;
+        // A majority elects the leader. The other nodes learn of the cluster only when its first entries arrive.
+        let has_joined = |node: &Consensus| node.status().applied_index > 0;
+        wait_for("every node to join", || {
+            cluster.running_nodes().all(has_joined).then_some(())
+        })
+        .await;
         cluster
     }
 

@@ -116,9 +116,6 @@ async fn nodes_are_added_and_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_removed_while_it_was_away_finds_out() {
     let mut cluster = Cluster::running(3, |_| {}).await;
-    // A node that has not received the first entry never was a member, as far as it knows, and waits to be added.
-    let declared = cluster.propose(&[declare()]).await;
-    cluster.agree(declared.index).await;
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
     let id = cluster.places[away].node().node_id();
