@@ -124,7 +124,10 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     if args.reader.is_some() && !has_lost_nodes {
         let closed = tokio::select! {
             closed = printer.reader.close() => closed.map_err(Failure::of_queue(&args.queue)),
-            () = interrupts.next() => Ok(()),
+            () = interrupts.next() => {
+                note!("quorate: the offset may not be stored, so the next reader may repeat messages");
+                Err(Failure::Interrupted)
+            }
         };
         return result.and(closed);
     }

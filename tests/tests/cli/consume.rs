@@ -32,12 +32,12 @@ fn consume(cluster: &Cluster, arguments: &[&str]) -> Result<Command> {
 }
 
 /// Takes so many bytes out of the consumer's pipe, and leaves it open.
-fn read(consumer: &mut Child, bytes: usize) -> Result<()> {
+pub(super) fn read(consumer: &mut Child, bytes: usize) -> Result<()> {
     let stdout = consumer.stdout.as_mut().context("it is piped")?;
     Ok(stdout.read_exact(&mut vec![0; bytes])?)
 }
 
-fn signal(consumer: &Child, name: &str) -> Result<()> {
+pub(super) fn signal(consumer: &Child, name: &str) -> Result<()> {
     let kill = format!("kill -{name} {}", consumer.id());
     assert!(Command::new("sh").args(["-c", &kill]).status()?.success());
     Ok(())

@@ -1,11 +1,14 @@
 //! `quorate read` and `quorate queue trim`, and the client's reader.
 
+use std::process::{Command, Stdio};
+
 use anyhow::{Context as _, Result, bail, ensure};
 use quorate_client::{Client, Message, Reason, StreamItem, StreamReader, StreamStart};
 use quorate_test_cluster::Cluster;
-use quorate_tests::program::at;
+use quorate_tests::program::{self, at};
 use serde_json::json;
 
+use super::consume::{read, signal};
 use super::{DONE, many, one, publish, refused, shown, text};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,6 +173,28 @@ async fn expect(reader: &mut StreamReader, offsets: std::ops::Range<u64>) -> Res
             other => bail!("{other:?} instead of offset {offset}"),
         }
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_reader_that_is_interrupted_while_it_stores_its_offset_fails() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare events --type stream")?;
+    shown(&cluster, "publish events --count 2")?;
+    let mut reader = Command::new(program::path()?)
+        .args(["read", "events", "--reader", "billing", "--follow"])
+        .env("QUORATE_ENDPOINT", cluster.endpoint(0))
+        .stdout(Stdio::piped())
+        .spawn()?;
+    // It writes the second line after it has acked the first.
+    read(&mut reader, "message 1\nm".len())?;
+    cluster.kill(0).await?;
+    let interrupt = async || {
+        signal(&reader, "TERM").ok()?;
+        reader.try_wait().ok()?
+    };
+    let ended = cluster.wait_until("the reader to end", interrupt).await?;
+    assert_eq!(ended.code(), Some(130));
     Ok(())
 }
 
