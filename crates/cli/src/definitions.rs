@@ -69,7 +69,7 @@ pub(crate) async fn run(args: DefinitionsArgs, context: &Context) -> Result<(), 
 async fn import(file: &Path, dry_run: bool, options: &Options, context: &Context) -> Result<(), Failure> {
     let text = input::read_text(file, FILE_BYTES_MAX)?;
     let mut reads = Vec::new();
-    for vhost in changed_vhosts(&text, dry_run, context).await {
+    for vhost in changed_vhosts(&text, dry_run, context).await? {
         let client = Context::new(&options.in_vhost(&vhost))?.client;
         reads.push((vhost, client.before_change(None).await?));
     }
@@ -97,24 +97,24 @@ async fn import(file: &Path, dry_run: bool, options: &Options, context: &Context
 }
 
 /// The vhosts that exist and get policies from the file, which can change what their queues keep.
-async fn changed_vhosts(text: &str, dry_run: bool, context: &Context) -> Vec<String> {
+async fn changed_vhosts(text: &str, dry_run: bool, context: &Context) -> Result<Vec<String>, Failure> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct Policies {
         policies: Vec<Value>,
         parameters: Vec<Value>,
     }
-    // The import reports a file that cannot be read, and a cluster that does not answer.
+    // The import reports a file that cannot be read.
     let file: Policies = serde_json::from_str(text).unwrap_or_default();
     let items = Vec::from_iter(file.policies.iter().chain(&file.parameters));
     if dry_run || items.is_empty() {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let named = BTreeSet::from_iter(items.iter().map(|item| item["vhost"].as_str()));
-    let mut vhosts = context.client.list_vhosts().await.unwrap_or_default();
+    let mut vhosts = context.client.list_vhosts().await?;
     // The definitions of one vhost do not name it.
     vhosts.retain(|vhost| named.contains(&Some(vhost.as_str())) || named.contains(&None));
-    vhosts
+    Ok(vhosts)
 }
 
 /// Imports definitions of any size. An error calls them `name`.
