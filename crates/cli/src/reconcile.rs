@@ -72,7 +72,7 @@ impl Reconciliation {
         self.unexplained() == 0 && self.differences.iter().all(|difference| difference.is_intended)
     }
 
-    /// A line for each difference that was intended. [`check`](Self::check) names the others.
+    /// A line for each difference that was intended. `check` names the others.
     #[must_use]
     pub fn skipped_text(&self) -> String {
         String::from_iter(self.texts(true).map(|text| text + "\n"))

@@ -208,7 +208,7 @@ settings! {
         40 keep_acked "keep_acked_ms": Millis = Millis(0),
         /// The bytes of its history, which must have this limit.
         41 keep_bytes "keep_bytes": u64 = 0,
-        /// Whether a message with a known dedup id is dropped, or [replaces](crate::dedup) the waiting one.
+        /// Whether a message with a known dedup id is dropped, or replaces the waiting one.
         42 dedup_mode "dedup_mode": DedupMode = DedupMode::Drop,
         /// A replacement is delayed until at most this long after the first of the replaced publishes; zero = no limit.
         43 dedup_delay_max "dedup_delay_max_ms": Millis = Millis(0),

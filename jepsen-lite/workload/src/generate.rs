@@ -322,7 +322,7 @@ pub fn with_moves(seed: u64) -> Schedule {
     }
 }
 
-/// The schedule of this seed for the workload [`mixed`]. At most one node loses its data, unless a recovery follows.
+/// The schedule of this seed for the workload [`mixed`](mod@mixed). At most one node loses its data, unless a recovery follows.
 #[must_use]
 pub fn mixed(seed: u64, layer: Layer) -> Schedule {
     use Family::{Clock, Crash, Disk, Lag, Link, Log, Membership, Partition, Pause, Power, Workers};

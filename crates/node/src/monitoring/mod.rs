@@ -1,6 +1,6 @@
 //! What an operator watches: queues and nodes that need attention, the last day's rates and depths, and cluster events.
 //!
-//! With [`metrics`](crate::monitoring::metrics) it is the highest layer, and only reads the others. Nothing is written to the log or the
+//! With [`metrics`] it is the highest layer, and only reads the others. Nothing is written to the log or the
 //! disk, so a node that restarts has no history.
 //!
 //! | file | purpose |
