@@ -99,14 +99,18 @@ impl<C: NodeControl> Steps<'_, C> {
         last.retain(|node| ![current, lagging, first].contains(node));
 
         self.act(first, &[Action::Erase]).await?;
-        self.commit_without(&[]).await?;
+        let markers = self.commit_everywhere().await?;
         self.act(lagging, &[Action::Stop]).await?;
         // A leader that survived would send the lagging node its log.
         self.retry("cluster transfer-leader", async |cluster| {
             Ok(cluster.transfer_leader(Some(ids[last[1]])).await?)
         })
         .await?;
-        self.commit_without(&[ids[first], ids[lagging]]).await?;
+        // A shard has lost its majority now, so the declare of a new queue would not reach every partition.
+        self.retry("commit without two nodes", async |_| {
+            self.commit_without(&[ids[first], ids[lagging]], &markers).await
+        })
+        .await?;
         self.act_on_each(&last, &[Action::Erase]).await?;
         self.act(lagging, &[Action::Start]).await?;
 
@@ -141,7 +145,7 @@ impl<C: NodeControl> Steps<'_, C> {
         self.act_on_each(nodes, &[Action::Stop]).await?;
         self.act_on_each(&nodes[1..], &[Action::PutBackFiles, Action::Start])
             .await?;
-        self.commit_without(&[]).await?;
+        self.commit_everywhere().await?;
         self.act(nodes[0], &[Action::StartAndFail]).await
     }
 
@@ -150,32 +154,41 @@ impl<C: NodeControl> Steps<'_, C> {
     pub(super) async fn lose(&mut self, nodes: &[usize]) -> Result<()> {
         let (last, others) = nodes.split_last().context("no node is to be lost")?;
         self.act_on_each(others, &[Action::Erase]).await?;
-        self.commit_without(&[]).await?;
+        self.commit_everywhere().await?;
         self.act(*last, &[Action::Erase]).await
     }
 
-    /// Commits an entry in the root, and in each shard that has at most one replica on these members.
-    async fn commit_without(&self, down: &[u64]) -> Result<()> {
-        self.retry("commit in every Raft group", async |cluster| {
-            for placement in cluster.placements().await?.placements {
-                let serving = placement
-                    .shards
-                    .iter()
-                    .filter(|shard| replicas_on(shard, down) < 2);
-                self.commit_in(&placement.name, serving).await?;
-            }
-            Ok(())
+    /// Commits an entry in every Raft group. Returns the prefix of the marker queues that it has declared.
+    async fn commit_everywhere(&self) -> Result<String> {
+        self.retry("commit in every Raft group", async |_| {
+            // A workload may have moved the queues of an earlier attempt.
+            let markers = format!("{MARKERS}-{:x}", rand::random::<u64>());
+            self.commit_without(&[], &markers).await?;
+            Ok(markers)
         })
         .await
     }
 
-    /// Commits an entry in the root, and in these shards of a placement.
-    async fn commit_in(&self, placement: &str, shards: impl Iterator<Item = &Shard>) -> Result<()> {
+    /// Commits an entry in the root, and in each shard that has at most one replica on these members.
+    async fn commit_without(&self, down: &[u64], markers: &str) -> Result<()> {
+        for placement in self.client.cluster().placements().await?.placements {
+            let queue = format!("{markers}-{}", placement.name);
+            let declare = self.client.declare_queue(&queue).placement(&placement.name);
+            declare.send().await?;
+            let shards = placement.shards.iter();
+            self.publish_markers(&queue, shards.filter(|shard| replicas_on(shard, down) < 2))
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes to a placed queue until each of these shards has confirmed a message.
+    async fn publish_markers(&self, queue: &str, shards: impl Iterator<Item = &Shard>) -> Result<()> {
         let mut left = Vec::from_iter(shards.map(|shard| format!("s{}:", shard.id)));
-        // A workload may have moved the queue of an earlier attempt.
-        let (client, queue) = (&self.client, format!("{MARKERS}-{:x}", rand::random::<u64>()));
-        client.declare_queue(&queue).placement(placement).send().await?;
-        let marker = |group: u32| client.publish(queue.as_str(), Message::new("").group(group.to_string()));
+        let marker = |group: u32| {
+            self.client
+                .publish(queue, Message::new("").group(group.to_string()))
+        };
         let mut publishes = FuturesUnordered::from_iter((0..MARKER_GROUPS).map(marker));
         while !left.is_empty() {
             let published = publishes
