@@ -9,6 +9,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::program::{self, run};
 use serde_json::Value;
 
+use super::consume::signal;
 use super::{DONE, REFUSED, many, one, refused, shown, text};
 
 /// Two tenants take turns, and each has five groups.
@@ -169,8 +170,7 @@ fn interrupt(cluster: &Cluster, line: &str) -> Result<Value> {
         last = serde_json::from_str(&line?)?;
         ensure!(last["cursor"].is_string(), "{last}");
         if last["replayed"] != 0 && !std::mem::replace(&mut is_signalled, true) {
-            let kill = format!("kill -TERM {}", replay.id());
-            ensure!(Command::new("sh").args(["-c", &kill]).status()?.success());
+            signal(&replay, "TERM")?;
         }
     }
     assert_eq!(replay.wait()?.code(), Some(130));
