@@ -21,7 +21,10 @@ def test_a_queue_is_declared_described_purged_and_deleted(client: Client, manage
     assert status == 200
     replicas = description.pop("replicas")
     assert isinstance(replicas, Array)
-    assert description.pop("leader") in replicas.elements
+    leader = description.pop("leader")
+    assert leader in replicas.elements
+    # RabbitMQ's Java client refuses a broker without `node`, and connects again if it is not the leader.
+    assert client.connection.remote_properties["node"] == leader
     assert description == {
         "name": name_of(queue),
         "vhost": "/",

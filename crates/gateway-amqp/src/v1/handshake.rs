@@ -28,6 +28,9 @@ const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
 const AMQP_HEADER: &[u8; 8] = b"AMQP\x00\x01\x00\x00";
 /// The name in listings.
 const PROTOCOL: &str = "amqp1";
+/// The name of every node, in `open` and in a queue's description. Every node serves every queue, so a client that looks for a
+/// queue's leader keeps its first connection.
+pub(super) const NODE_NAME: &str = DEFAULT_CLUSTER_NAME;
 
 /// The highest channel number of a session.
 pub(super) const CHANNEL_MAX: u16 = 2046;
@@ -120,8 +123,9 @@ pub(super) async fn open(
         tracing::warn!(client = %wire.address, reason = ?refusal.text, "refusing the vhost of an AMQP 1.0 connection");
         return Err(Fault::Broken("its vhost was refused"));
     }
-    // RabbitMQ's clients refuse another product, and choose their features by its version.
+    // RabbitMQ's clients refuse another product or a missing node, and choose their features by the version.
     let properties = [
+        ("node", NODE_NAME),
         ("product", "RabbitMQ"),
         ("version", RABBITMQ_VERSION),
         ("platform", "Quorate"),

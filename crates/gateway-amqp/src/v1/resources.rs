@@ -7,10 +7,11 @@ use quorate_node::types::{Binding, Command, Destination};
 use quorate_rabbitmq::amqp1::address::{decoded, encoded};
 use quorate_rabbitmq::amqp1::{Encoded, Message, from_table, to_table};
 use quorate_rabbitmq::table::{as_str, digest as digest_of, field, field_table, json_object};
-use quorate_rabbitmq::{DEFAULT_CLUSTER_NAME, arguments, declared};
+use quorate_rabbitmq::{arguments, declared};
 use serde_amqp::Value;
 
 use super::error::UNAUTHORIZED_ACCESS;
+use super::handshake::NODE_NAME;
 use crate::error::{Code, Fault, Result};
 use crate::topology::{Scope, count};
 
@@ -138,9 +139,8 @@ fn describe(scope: &Scope, declared: &queue::DeclareOk) -> Result<Value> {
             ("auto_delete", settings.auto_delete.into()),
             ("exclusive", settings.owner.is_some().into()),
             ("arguments", from_table(&field_table(&arguments))),
-            // Every node serves every queue, so a client has no reason to prefer one.
-            ("leader", DEFAULT_CLUSTER_NAME.into()),
-            ("replicas", Value::Array(vec![DEFAULT_CLUSTER_NAME.into()].into())),
+            ("leader", NODE_NAME.into()),
+            ("replicas", Value::Array(vec![NODE_NAME.into()].into())),
             ("message_count", Value::Ulong(declared.message_count.into())),
             ("consumer_count", Value::Uint(declared.consumer_count)),
         ])
