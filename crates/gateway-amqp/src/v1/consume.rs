@@ -98,19 +98,6 @@ impl Consumer {
     pub(super) fn is_of_stream(&self) -> bool {
         self.reading.is_some()
     }
-
-    /// Each flow of the client replaces the drain of an earlier one.
-    pub(super) fn restart_drain(&mut self) {
-        // A drain that has just ended has set the broker's credit to zero, so the next request must not be left out.
-        if matches!(
-            std::mem::replace(&mut self.drain, Drain::None),
-            Drain::Running { .. }
-        ) && !self.is_of_stream()
-        {
-            self.asked = u32::MAX;
-        }
-        self.drain_number += 1;
-    }
 }
 
 impl Delivery {
@@ -223,14 +210,26 @@ impl Connection {
         };
         if is_drained && is_sent {
             link.delivery_count = link.delivery_count.wrapping_add(std::mem::take(&mut link.credit));
-            if let Role::Consumer(consumer) = &mut link.role {
-                consumer.restart_drain();
-            }
             link.wants_flow = true;
+            self.end_drain(id);
             self.changed.insert(id);
         }
-        if link.wants_flow && is_sent {
+        if self.link(id).wants_flow && is_sent {
             self.send_flow(id);
+        }
+    }
+
+    /// A drain ends with its answer, or with the client's next flow.
+    pub(super) fn end_drain(&mut self, id: LinkId) {
+        let Some(consumer) = self.consumer(id) else {
+            return;
+        };
+        consumer.drain_number += 1;
+        let drain = std::mem::replace(&mut consumer.drain, Drain::None);
+        if matches!(drain, Drain::Running { .. }) && !consumer.is_of_stream() {
+            // The drain may have just set the broker's credit to zero, so the next request must not be left out.
+            consumer.asked = u32::MAX;
+            self.handle.end_drain(id.consumer());
         }
     }
 

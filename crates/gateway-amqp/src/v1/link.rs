@@ -242,9 +242,7 @@ impl Connection {
                 link.credit = remaining(credit, flow.delivery_count.unwrap_or(0), link.delivery_count);
             }
             link.is_draining = flow.drain;
-            if let Role::Consumer(consumer) = &mut link.role {
-                consumer.restart_drain();
-            }
+            self.end_drain(id);
         }
         self.changed.insert(id);
     }

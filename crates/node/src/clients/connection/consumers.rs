@@ -142,8 +142,15 @@ impl Connection {
     /// while the credit is used up, and for a partition that does not answer.
     pub fn drain(&self, consumer: ConsumerId) -> impl Future<Output = ()> + use<> {
         let drained = self.session.get().map(|session| session.lock().drain(consumer));
-        // Discarded: the consumer has ended.
+        // Discarded: the drain or the consumer has ended.
         OptionFuture::from(drained).map(drop)
+    }
+
+    /// Ends a [drain](Self::drain) early. It may have set the link credit to zero, but does not do so later.
+    pub fn end_drain(&self, consumer: ConsumerId) {
+        if let Some(session) = self.session.get() {
+            session.lock().end_drain(consumer);
+        }
     }
 
     /// Cancels all consumers without waiting, before a close. They keep their leases.

@@ -3,6 +3,9 @@
 //! A task gives the credit to the partitions of the consumer's queue. Each command names the last lease that the session has passed on
 //! from its partition, and the credit after that lease. So a command can be repeated, and corrects whatever came before it.
 //!
+//! A connection is in one batch at a time. So a client's new credit is submitted at once, and shares a commit with the settlements that came
+//! with it. In a queue with one partition, it does not wait for the reply to the last command either.
+//!
 //! A partition *occupies* its unused credit and its deliveries in transit. As with a [prefetch](super::credit), the partitions together
 //! never occupy more than the link's credit, so credit is lowered first, and raised elsewhere after the reply. A delivery can still
 //! arrive without credit, after a move, an outage or a lower credit. The gateway releases it.
@@ -24,11 +27,14 @@ use super::credit::{LEND_AFTER, TURN, add_evenly};
 use super::hosted::Shared;
 use crate::common::error::BrokerError;
 use crate::common::task::Task;
+use crate::groups::Pending;
 use crate::groups::wire::Usage;
 
 /// While something waits for a partition's deliveries in transit, its command is repeated this often, because their leases may
 /// have ended.
 const REPEAT_EVERY: Duration = Duration::from_millis(250);
+/// The most unanswered commands of a consumer with one partition. A further change of its credit waits for a reply.
+const COMMANDS_MAX: u8 = 8;
 
 /// The link credit of one consumer.
 pub(super) struct LinkCredit {
@@ -38,40 +44,46 @@ pub(super) struct LinkCredit {
 
 /// What a session and its task share.
 struct Link {
-    demand: Mutex<Demand>,
+    session: Arc<Shared>,
+    consumer: ConsumerId,
+    /// The lock is held while commands are submitted, so that each names the last lease that was passed on.
+    state: Mutex<State>,
     changed: Notify,
+}
+
+struct State {
+    demand: Demand,
+    /// One for each partition.
+    shares: Vec<Share>,
+    /// The commands that the task does not await yet, each with the place of its share and its number.
+    submitted: Vec<(usize, u64, Pending)>,
 }
 
 #[derive(Default)]
 struct Demand {
     credit: u32,
     is_paused: bool,
-    /// One for each partition.
-    progress: Vec<Progress>,
     /// Gets the end of the current drain.
     drain: Option<oneshot::Sender<()>>,
     /// The number of the last drain.
     drain_number: u64,
 }
 
-/// The leases that the session has passed on from one partition.
-#[derive(Clone, Copy)]
-struct Progress {
-    shard: ShardId,
-    last_grant: u64,
-    /// Since the partition's last command.
-    count: u32,
-}
-
 /// The consumer in one partition, as of its last command.
 #[derive(Clone, Copy, Debug)]
 struct Share {
+    shard: ShardId,
     step: Step,
+    /// The number of its last command.
+    command_number: u64,
+    unanswered: u8,
     credit: u32,
     /// Its leases after the one that the command named. Until the reply, an upper bound.
     unreported: u32,
-    /// See [`Progress::count`].
+    /// Its leases that the session has passed on since the command.
     passed: u32,
+    /// The last of all that the session has passed on.
+    last_grant: u64,
     sent_at: Option<Instant>,
     raised_at: Option<Instant>,
     /// The drain during which the command was sent.
@@ -95,21 +107,32 @@ impl Session {
     /// Sets the link credit of a consumer that has no prefetch.
     pub(crate) fn set_link_credit(&mut self, consumer: ConsumerId, credit: u32) {
         if let Some(link_credit) = self.link_credit(consumer) {
-            link_credit.change(|demand| demand.credit = credit);
+            link_credit.change(|state| {
+                state.demand.credit = credit;
+                link_credit.link.submit_commands(state);
+            });
         }
     }
 
     /// Uses the link credit for the messages that are ready, and then sets it to zero. The receiver resolves when those are passed on,
-    /// or the consumer has ended. Dropping it ends the drain.
+    /// or the drain or the consumer has ended.
     pub(crate) fn drain(&mut self, consumer: ConsumerId) -> oneshot::Receiver<()> {
         let (done, drained) = oneshot::channel();
         if let Some(link_credit) = self.link_credit(consumer) {
-            link_credit.change(|demand| {
-                demand.drain = Some(done);
-                demand.drain_number += 1;
+            link_credit.change(|state| {
+                state.demand.drain = Some(done);
+                state.demand.drain_number += 1;
+                link_credit.link.submit_commands(state);
             });
         }
         drained
+    }
+
+    /// Ends a drain early, so that it cannot set a later credit to zero.
+    pub(crate) fn end_drain(&mut self, consumer: ConsumerId) {
+        if let Some(link_credit) = self.link_credit(consumer) {
+            link_credit.change(|state| state.demand.drain = None);
+        }
     }
 
     /// Takes a consumer's link credit to the groups to which its queue has moved.
@@ -119,17 +142,7 @@ impl Session {
             return;
         };
         // The old task may be running on another thread, and now finds no credit.
-        let demand = {
-            let mut demand = before.link.demand.lock();
-            let progress = demand.progress.clone();
-            std::mem::replace(
-                &mut *demand,
-                Demand {
-                    progress,
-                    ..Demand::default()
-                },
-            )
-        };
+        let demand = std::mem::take(&mut before.link.state.lock().demand);
         self.start_link_credit(id, demand);
     }
 
@@ -148,21 +161,19 @@ impl Session {
     }
 
     fn start_link_credit(&mut self, id: ConsumerId, demand: Demand) {
-        let shared = self.shared();
+        let session = self.shared();
         let consumer = self.consumers.get_mut(&id).expect("the caller saw it");
-        let progress = consumer.shards.iter().map(|shard| Progress {
-            shard: *shard,
-            last_grant: 0,
-            count: 0,
-        });
         let link = Arc::new(Link {
-            demand: Mutex::new(Demand {
-                progress: progress.collect(),
-                ..demand
+            session,
+            consumer: id,
+            state: Mutex::new(State {
+                demand,
+                shares: consumer.shards.iter().copied().map(Share::unknown).collect(),
+                submitted: Vec::new(),
             }),
             changed: Notify::new(),
         });
-        let _task = Task::spawn(run(shared, id, link.clone()));
+        let _task = Task::spawn(link.clone().run());
         consumer.link_credit = Some(LinkCredit { link, _task });
     }
 }
@@ -170,112 +181,136 @@ impl Session {
 impl LinkCredit {
     /// Counts a delivery that the session passes on. `granted` is its partition and its grant, unless a move has brought it.
     pub(super) fn note_passed(&self, granted: Option<(ShardId, u64)>) {
-        self.change(|demand| {
-            demand.credit = demand.credit.saturating_sub(1);
+        self.change(|state| {
+            state.demand.credit = state.demand.credit.saturating_sub(1);
             if let Some((shard, grant)) = granted
-                && let Some(progress) = demand
-                    .progress
-                    .iter_mut()
-                    .find(|progress| progress.shard == shard)
+                && let Some(share) = state.shares.iter_mut().find(|share| share.shard == shard)
             {
-                progress.last_grant = grant;
-                progress.count = progress.count.saturating_add(1);
+                share.last_grant = grant;
+                share.passed = share.passed.saturating_add(1);
             }
         });
     }
 
     pub(super) fn set_paused(&self, is_paused: bool) {
-        self.change(|demand| demand.is_paused = is_paused);
+        self.change(|state| state.demand.is_paused = is_paused);
     }
 
-    fn change(&self, change: impl FnOnce(&mut Demand)) {
-        change(&mut self.link.demand.lock());
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.link.state.lock());
         self.link.changed.notify_one();
     }
 }
 
-async fn run(shared: Arc<Shared>, consumer: ConsumerId, link: Arc<Link>) {
-    let mut shares = vec![Share::UNKNOWN; link.demand.lock().progress.len()];
-    let (mut reports, mut in_flight) = (shared.reports.subscribe(), FuturesUnordered::new());
-    let is_divided = shares.len() > 1;
-    loop {
-        let needs_timer = {
-            // The lock is held while commands are submitted, so that each names the last lease that was passed on.
-            let (mut demand, now) = (link.demand.lock(), Instant::now());
-            for (share, progress) in shares.iter_mut().zip(&demand.progress) {
-                share.passed = progress.count;
-                if is_divided {
-                    let is_led = shared.requester.groups().has_leader(progress.shard);
-                    share.leaderless_since = share.leaderless_since.or(Some(now)).filter(|_| !is_led);
-                    let reports = reports.borrow_and_update();
-                    let report = reports.get(&progress.shard);
-                    let usage = report.and_then(|report| report.consumers.get(&consumer));
-                    share.usage = usage.copied().unwrap_or(share.usage);
+impl Link {
+    async fn run(self: Arc<Self>) {
+        let (mut reports, mut in_flight) = (self.session.reports.subscribe(), FuturesUnordered::new());
+        let is_divided = self.state.lock().shares.len() > 1;
+        loop {
+            let needs_timer = {
+                let mut state = self.state.lock();
+                reports.mark_unchanged();
+                state.finish_drain();
+                self.submit_commands(&mut state);
+                for (place, number, answer) in state.submitted.drain(..) {
+                    in_flight.push(async move { (place, number, answer.await) });
                 }
-            }
-            demand.drain.take_if(|done| done.is_closed());
-            let is_drained =
-                |share: &Share| share.empty_in == Some(demand.drain_number) && share.occupied() == 0;
-            if shares.iter().all(is_drained)
-                && let Some(done) = demand.drain.take()
-            {
-                demand.credit = 0;
-                #[expect(clippy::let_underscore_must_use, reason = "the gateway has ended the drain")]
-                let _ = done.send(());
-            }
-            let drain = demand.drain.is_some().then_some(demand.drain_number);
-            let total = if demand.is_paused { 0 } else { demand.credit };
-            for (place, credit) in next_commands(total, drain, &shares, now) {
-                let progress = &mut demand.progress[place];
-                let set = Command::SetLinkCredit {
-                    session: shared.id,
-                    consumer,
-                    passed: progress.last_grant,
-                    credit,
+                let has_credit = state.demand.total() > 0;
+                let is_unsettled = |share: &Share| {
+                    share.step == Step::Unknown
+                        || is_divided && has_credit && (share.lacks_credit() || !share.is_current())
                 };
-                let answer = shared.requester.submit_own(progress.shard, Some(set));
-                in_flight.push(async move { (place, answer.await) });
-                progress.count = 0;
-                shares[place].note_command(credit, drain, now);
-            }
-            let is_unsettled = |share: &Share| {
-                share.step == Step::Unknown
-                    || is_divided && total > 0 && (share.lacks_credit() || !share.is_current())
+                state.demand.drain.is_some() || state.shares.iter().any(is_unsettled)
             };
-            drain.is_some() || shares.iter().any(is_unsettled)
-        };
-        tokio::select! {
-            biased;
-            Some((place, answer)) = in_flight.next() => shares[place].note_answer(answer),
-            () = link.changed.notified() => {}
-            _ = reports.changed(), if is_divided => {}
-            () = tokio::time::sleep(TURN / 2), if needs_timer => {}
+            tokio::select! {
+                biased;
+                Some((place, number, answer)) = in_flight.next() => {
+                    self.state.lock().shares[place].note_answer(number, answer);
+                }
+                () = self.changed.notified() => {}
+                _ = reports.changed(), if is_divided => {}
+                () = tokio::time::sleep(TURN / 2), if needs_timer => {}
+            }
+        }
+    }
+
+    fn submit_commands(&self, state: &mut State) {
+        let now = Instant::now();
+        if state.shares.len() > 1 {
+            state.shares.iter_mut().for_each(|share| self.observe(share, now));
+        }
+        let drain = state.demand.drain.is_some().then_some(state.demand.drain_number);
+        for (place, credit) in next_commands(state.demand.total(), drain, &state.shares, now) {
+            let share = &mut state.shares[place];
+            let set = Command::SetLinkCredit {
+                session: self.session.id,
+                consumer: self.consumer,
+                passed: share.last_grant,
+                credit,
+            };
+            let answer = self.session.requester.submit_own(share.shard, Some(set));
+            share.note_command(credit, drain, now);
+            state.submitted.push((place, share.command_number, answer));
+        }
+    }
+
+    /// Notes whether a partition has a leader, and its host's last report.
+    fn observe(&self, share: &mut Share, now: Instant) {
+        let is_led = self.session.requester.groups().has_leader(share.shard);
+        share.leaderless_since = share.leaderless_since.or(Some(now)).filter(|_| !is_led);
+        let reports = self.session.reports.borrow();
+        let usage = (reports.get(&share.shard)).and_then(|report| report.consumers.get(&self.consumer));
+        share.usage = usage.copied().unwrap_or(share.usage);
+    }
+}
+
+impl State {
+    /// Answers the drain, if no partition has a further message for it.
+    fn finish_drain(&mut self) {
+        let number = self.demand.drain_number;
+        let is_drained = |share: &Share| share.empty_in == Some(number) && share.occupied() == 0;
+        if self.shares.iter().all(is_drained)
+            && let Some(done) = self.demand.drain.take()
+        {
+            self.demand.credit = 0;
+            #[expect(clippy::let_underscore_must_use, reason = "the link has ended")]
+            let _ = done.send(());
         }
     }
 }
 
+impl Demand {
+    /// The credit that the partitions may have together.
+    fn total(&self) -> u32 {
+        if self.is_paused { 0 } else { self.credit }
+    }
+}
+
 impl Share {
-    const UNKNOWN: Self = Self {
-        step: Step::Unknown,
-        credit: 0,
-        unreported: 0,
-        passed: 0,
-        sent_at: None,
-        raised_at: None,
-        drain_number: None,
-        empty_in: None,
-        leaderless_since: None,
-        usage: Usage {
+    fn unknown(shard: ShardId) -> Self {
+        Self {
+            shard,
+            step: Step::Unknown,
+            command_number: 0,
+            unanswered: 0,
             credit: 0,
-            occupied: 0,
-            has_backlog: false,
-            isolates: false,
-        },
-    };
+            unreported: 0,
+            passed: 0,
+            last_grant: 0,
+            sent_at: None,
+            raised_at: None,
+            drain_number: None,
+            empty_in: None,
+            leaderless_since: None,
+            usage: Usage::default(),
+        }
+    }
 
     fn note_command(&mut self, credit: u32, drain_number: Option<u64>, now: Instant) {
         *self = Self {
             step: Step::Setting,
+            command_number: self.command_number + 1,
+            unanswered: self.unanswered + 1,
             credit,
             unreported: self.occupied(),
             passed: 0,
@@ -290,7 +325,12 @@ impl Share {
         };
     }
 
-    fn note_answer(&mut self, answer: Result<Reply, BrokerError>) {
+    fn note_answer(&mut self, command_number: u64, answer: Result<Reply, BrokerError>) {
+        self.unanswered -= 1;
+        // A later command corrects it.
+        if command_number != self.command_number {
+            return;
+        }
         self.step = Step::Unknown;
         match answer {
             Ok(Reply::LinkCredit { unreported, is_empty }) => {
@@ -374,16 +414,14 @@ fn next_commands(total: u32, drain: Option<u64>, shares: &[Share], now: Instant)
             Some(_) => share.occupied() > 0,
             None => shares.len() > 1 && total > 0 && !share.is_current(),
         };
+        let has_changed =
+            credit != share.remaining() || credit > 0 && drain.is_some() && share.drain_number != drain;
         let is_due = match share.step {
-            Step::Setting => false,
+            Step::Setting => has_changed && shares.len() == 1,
             Step::Unknown => share.was_sent_before(TURN / 2, now),
-            Step::Known => {
-                credit != share.remaining()
-                    || credit > 0 && drain.is_some() && share.drain_number != drain
-                    || is_awaited && share.was_sent_before(REPEAT_EVERY, now)
-            }
+            Step::Known => has_changed || is_awaited && share.was_sent_before(REPEAT_EVERY, now),
         };
-        if is_due {
+        if is_due && share.unanswered < COMMANDS_MAX {
             all_occupied += credit.saturating_sub(share.counted(now));
             commands.push((place, credit));
         }
@@ -426,12 +464,43 @@ mod tests {
                 has_backlog,
                 ..Usage::default()
             },
-            ..Share::UNKNOWN
+            ..Share::unknown(ShardId::ROOT)
         }
     }
 
     fn answer(share: &mut Share, unreported: u32, is_empty: bool) {
-        share.note_answer(Ok(Reply::LinkCredit { unreported, is_empty }));
+        let reply = Reply::LinkCredit { unreported, is_empty };
+        share.note_answer(share.command_number, Ok(reply));
+    }
+
+    #[test]
+    fn credit_for_one_partition_does_not_wait_for_a_reply() {
+        let (mut shares, now) = ([known(0, true)], Instant::now());
+        for credit in 1..=u32::from(COMMANDS_MAX) {
+            assert_eq!(next_commands(credit, None, &shares, now), [(0, credit)]);
+            shares[0].note_command(credit, None, now);
+            assert_eq!(next_commands(credit, None, &shares, now), []);
+        }
+        assert_eq!(next_commands(100, None, &shares, now), []);
+        shares[0].note_answer(1, Err(BrokerError::ShuttingDown));
+        assert_eq!(shares[0].step, Step::Setting);
+        assert_eq!(next_commands(100, None, &shares, now), [(0, 100)]);
+    }
+
+    #[test]
+    fn a_drain_ignores_the_reply_to_an_earlier_command() {
+        let (mut share, now, drain) = (known(0, false), Instant::now(), Some(1));
+        share.note_command(5, None, now);
+        assert_eq!(next_commands(5, drain, &[share], now), [(0, 5)]);
+        share.note_command(5, drain, now);
+        let empty = Reply::LinkCredit {
+            unreported: 0,
+            is_empty: true,
+        };
+        share.note_answer(1, Ok(empty));
+        assert_eq!(share.empty_in, None);
+        answer(&mut share, 0, true);
+        assert_eq!(share.empty_in, drain);
     }
 
     #[test]
