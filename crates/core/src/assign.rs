@@ -417,7 +417,8 @@ impl StateMachine {
         let record = queue.records.get(position).expect("it was changed just now");
         let leased = queue.leased(position, record, lease);
         let due_at = queue.due_at(position, record);
-        queue.head.totals.redelivered += u64::from(leased.redelivered);
+        let is_first = record.grants == 1;
+        queue.head.totals.redelivered += u64::from(!is_first);
         if queue.is_limited {
             self.take_tokens(id, position);
         }
@@ -426,7 +427,7 @@ impl StateMachine {
             attempt: leased.token.attempt,
             holder,
             until,
-            waited: (!leased.redelivered).then(|| self.now.since(due_at)),
+            waited: is_first.then(|| self.now.since(due_at)),
         };
         self.emit_event(id, leased.message, began);
         leased
@@ -512,6 +513,8 @@ impl Queue {
     /// The lease as its holder sees it.
     pub(crate) fn leased(&self, position: u64, record: &Record, lease: Lease) -> Leased {
         let attempt = record.attempt();
+        // A consumer gets the annotations only with a redelivery or a dead letter, and a redrive or a move resets the grants.
+        let has_earlier_annotations = record.annotations().is_some() && record.dead_letter().is_none();
         Leased {
             token: Token {
                 queue: self.head.id,
@@ -522,7 +525,7 @@ impl Queue {
             message: record.id,
             queue: self.head.name.clone(),
             content_bytes: record.content_bytes,
-            redelivered: record.grants > 1,
+            redelivered: record.grants > 1 || has_earlier_annotations,
             leased_until: lease.until,
             published_at: record.published_at,
             last_error: record.last_error().to_owned(),

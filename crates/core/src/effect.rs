@@ -72,7 +72,7 @@ pub struct Leased {
     pub queue: QueueName,
     /// Bytes of the content, to check what storage returns.
     pub content_bytes: u32,
-    /// The message was leased before.
+    /// The message was leased before in this queue, or an operator has moved it here with the annotations of an earlier lease.
     pub redelivered: bool,
     /// The lease ends here.
     pub leased_until: Timestamp,

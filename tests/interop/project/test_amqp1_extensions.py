@@ -108,5 +108,17 @@ def test_the_error_of_rejected_is_the_last_error(
     wait_for("the error in the trace", lambda: error in quorate.cli("trace", dedup_id))
 
 
+def test_the_first_delivery_after_a_redrive_has_the_annotations_of_modified(
+    client: Client, manage: ManagementLinks, quorate: Cluster
+) -> None:
+    queue, dead = manage.queue_with_dead_letters()
+    client.sender(queue).publish(data())
+    receiver = client.receiver(queue)
+    receiver.receive().modify(undeliverable=True, annotations={"x-opt-reason": "timeout"})
+    manage.wait_for_ready(dead, 1)
+    quorate.cli("redrive", name_of(dead))
+    assert receiver.receive().message.annotations["x-opt-reason"] == "timeout"
+
+
 def time_after(delay_ms: int) -> timestamp:
     return timestamp(int(time.time() * 1000) + delay_ms)

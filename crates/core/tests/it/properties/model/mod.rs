@@ -1008,7 +1008,8 @@ impl Model {
             message: message.id,
             queue: self.queues[self.by_id(queue)].name.clone(),
             content_bytes: message.bytes,
-            redelivered: message.grants > 1,
+            redelivered: message.grants > 1
+                || !message.annotations.is_empty() && message.dead_letter.is_none(),
             leased_until: Timestamp(until),
             published_at: Timestamp(message.published_at),
             last_error: message.last_error.clone(),
