@@ -166,7 +166,8 @@ fn message(obstacle: &Obstacle, counts: &QueueCounts, now: Timestamp) -> String 
             )
         }
         Obstacle::NoCredit { consumers, in_flight } => format!(
-            "every consumer is at its prefetch limit, with {} leased to {}: ack some, raise the prefetch, or add consumers",
+            "every consumer is at its prefetch limit or has no link credit, with {} leased to {}: ack some, raise the prefetch \
+             or the credit, or add consumers",
             messages_of(in_flight),
             count(consumers, "consumer")
         ),
