@@ -467,7 +467,11 @@ fn answer_to(attach: &Attach, handle: u32) -> Attach {
             SenderSettleMode::Mixed if is_sender => SenderSettleMode::Unsettled,
             asked => asked.clone(),
         },
-        rcv_settle_mode: ReceiverSettleMode::First,
+        // It has no effect on a settled link, and RabbitMQ's Go client refuses another one than it has asked for.
+        rcv_settle_mode: match attach.snd_settle_mode {
+            SenderSettleMode::Settled => attach.rcv_settle_mode.clone(),
+            _ => ReceiverSettleMode::First,
+        },
         source,
         target,
         unsettled: None,

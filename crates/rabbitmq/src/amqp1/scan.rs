@@ -69,12 +69,13 @@ impl<'a> Item<'a> {
     pub fn decode<T: DeserializeOwned>(self, encoded: &[u8], values_max: usize) -> Result<T, Malformed> {
         // The decoder misreads an empty array, and one of anything but scalars. It ignores the sizes of lists and maps, so a null can stand
         // there. That changes no meaning in a disposition, whose annotations are [taken as they are](Self::modified_annotations).
-        let is_disposition = (self.described())
-            .is_some_and(|(descriptor, _)| descriptor.is_descriptor(0x15, "amqp:disposition:list"));
+        let is_disposition = self.has_descriptor(0x15, "amqp:disposition:list");
+        let misspelt = self.misspelt_expiry_policies();
         let (mut changed, mut copied) = (Vec::new(), 0);
         self.visit(values_max, |item| {
             let start = item.data.as_ptr().addr() - encoded.as_ptr().addr();
-            if item.kind() != Kind::Array || start < copied {
+            let is_misspelt = misspelt.contains(&Some(item.data.as_ptr()));
+            if item.kind() != Kind::Array && !is_misspelt || start < copied {
                 return Ok(());
             }
             match item.elements()?.next().transpose()?.map(Item::kind) {
@@ -98,12 +99,25 @@ impl<'a> Item<'a> {
         serde_amqp::from_slice(&input).map_err(|_| Malformed("a field is missing, or has the wrong type"))
     }
 
+    /// Where the expiry policies of an attach's source and target begin, if they are symbols that the protocol does not define. RabbitMQ's
+    /// .NET client sends `LINK_DETACH`, which the decoder refuses. No expiry policy has an effect, so a null can stand there.
+    fn misspelt_expiry_policies(self) -> [Option<*const u8>; 2] {
+        const SOURCE_AND_TARGET: [usize; 2] = [5, 6];
+        const EXPIRY_POLICY: usize = 2;
+        const DEFINED: [&str; 4] = ["link-detach", "session-end", "connection-close", "never"];
+        let attach = Some(self).filter(|item| item.has_descriptor(0x12, "amqp:attach:list"));
+        SOURCE_AND_TARGET.map(|place| {
+            let policy = attach?.field(place)?.field(EXPIRY_POLICY)?;
+            let is_misspelt = policy.symbol().is_some() && !DEFINED.iter().any(|name| policy.is_symbol(name));
+            is_misspelt.then_some(policy.data.as_ptr())
+        })
+    }
+
     /// The annotations of a [scanned](Self::scan) disposition whose outcome is `modified`, each with its value as it was on the wire.
     pub fn modified_annotations(self) -> Result<Vec<(Value, Vec<u8>)>, Malformed> {
         const STATE: usize = 4;
         const ANNOTATIONS: usize = 2;
-        let field = |item: Self, place| item.described()?.1.elements().ok()?.nth(place)?.ok();
-        let Some(map) = field(self, STATE).and_then(|state| field(state, ANNOTATIONS)) else {
+        let Some(map) = self.field(STATE).and_then(|state| state.field(ANNOTATIONS)) else {
             return Ok(Vec::new());
         };
         let items = map.elements()?.collect::<Result<Vec<_>, _>>()?;
@@ -164,6 +178,16 @@ impl<'a> Item<'a> {
         Some((descriptor, Self { constructor, ..self }))
     }
 
+    /// A field of a described list.
+    fn field(self, place: usize) -> Option<Self> {
+        let list = self.described().filter(|(_, list)| list.kind() == Kind::List)?.1;
+        list.elements().ok()?.nth(place)?.ok()
+    }
+
+    fn has_descriptor(self, code: u8, name: &str) -> bool {
+        (self.described()).is_some_and(|(descriptor, _)| descriptor.is_descriptor(code, name))
+    }
+
     /// Whether it is the descriptor with this code and this name.
     pub(super) fn is_descriptor(self, code: u8, name: &str) -> bool {
         match (self.constructor, self.data) {
@@ -173,7 +197,11 @@ impl<'a> Item<'a> {
     }
 
     pub(super) fn is_symbol(self, name: &str) -> bool {
-        matches!(self.constructor, [0xa3 | 0xb3]) && self.payload() == name.as_bytes()
+        self.symbol() == Some(name.as_bytes())
+    }
+
+    fn symbol(self) -> Option<&'a [u8]> {
+        matches!(self.constructor, [0xa3 | 0xb3]).then(|| self.payload())
     }
 
     /// Its bytes after its size.

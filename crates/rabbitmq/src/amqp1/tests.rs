@@ -4,6 +4,8 @@ use quorate_node::broker::{Publication, StreamMessage};
 use quorate_node::content::Content;
 use quorate_node::types::{Details, Millis, QueueName, Timestamp, UserName};
 use serde_amqp::Value;
+use serde_amqp::described::Described;
+use serde_amqp::descriptor::Descriptor;
 
 use super::address::Address;
 use super::envelope::Envelope;
@@ -162,6 +164,36 @@ fn the_scan_bounds_depth_sizes_and_counts() {
     ] {
         assert!(scan(refused).is_err(), "{refused:x?}");
     }
+}
+
+#[test]
+fn an_attach_loses_only_an_expiry_policy_that_is_not_defined() {
+    let composite = |code, fields| {
+        Value::Described(Box::new(Described {
+            descriptor: Descriptor::Code(code),
+            value: Value::List(fields),
+        }))
+    };
+    let attach = |policies: [&Value; 2]| {
+        let terminus = |code, policy: &Value| {
+            composite(code, vec!["a".into(), Value::Null, policy.clone(), 1u32.into()])
+        };
+        let termini = vec![terminus(0x28, policies[0]), terminus(0x29, policies[1])];
+        composite(0x12, [vec![Value::Null; 5], termini].concat())
+    };
+    let decoded = |value: Value| {
+        let encoded = serde_amqp::to_vec(&value).unwrap();
+        Item::take(&mut &encoded[..])?.decode::<Value>(&encoded, 100)
+    };
+    let [defined, misspelt] = ["link-detach", "LINK_DETACH"].map(|name| Value::Symbol(name.into()));
+    assert_eq!(
+        decoded(attach([&misspelt, &defined])),
+        Ok(attach([&Value::Null, &defined]))
+    );
+    assert_eq!(
+        decoded(attach([&misspelt, &misspelt])),
+        Ok(attach([&Value::Null; 2]))
+    );
 }
 
 #[test]
