@@ -8,8 +8,8 @@ use quorate_node::BrokerError;
 pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
-    Binding, Command, Destination, ExchangeKind, ExchangeName, Millis, PurgeStates, QueueCounts, QueueName,
-    QueueType, Rejection, Reply, Settings, SettingsPatch,
+    Binding, Command, Destination, ExchangeKind, ExchangeName, MachineVersion, Millis, PurgeStates,
+    QueueCounts, QueueName, QueueType, Rejection, Reply, Settings, SettingsPatch,
 };
 use quorate_rabbitmq::arguments::{self, ExchangeFlags, QueueFlags};
 use quorate_rabbitmq::exchanges::{self, RESERVED_PREFIX};
@@ -219,7 +219,11 @@ impl Scope {
             }
             (Err(invalid), _) => return Err(invalid.into()),
             (Ok(Some(_)), Command::Bind(binding)) => {
-                let bind = declared::bind(binding, kind.unwrap_or(ExchangeKind::Direct), table);
+                let kind = kind.unwrap_or(ExchangeKind::Direct);
+                let bind = match self.handle.machine_version() >= MachineVersion::V6 {
+                    true => declared::bind_with_types(binding, kind, table),
+                    false => declared::bind(binding, kind, table),
+                };
                 self.handle.execute(bind).await?;
             }
             (Ok(_), command) => drop(self.handle.execute(command).await?),

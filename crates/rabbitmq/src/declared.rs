@@ -4,6 +4,10 @@
 //! settings.
 
 use amq_protocol::types::FieldTable;
+use amq_protocol::types::generation::gen_field_table;
+use amq_protocol::types::parsing::parse_field_table;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use quorate_node::admin::JSON_DEPTH_MAX;
 use quorate_node::types::{
     ARGUMENT_BYTES_MAX, Binding, Command, DelayedRetry, ExchangeKind, ExchangeName, ExchangeSettings,
@@ -90,7 +94,18 @@ pub fn binding_arguments(binding: &Binding, kind: ExchangeKind, stored: Option<&
             .as_ref()
             .map(|headers| header_arguments(headers, kind))
     };
-    parsed(stored).or_else(derived).unwrap_or_default()
+    let json = stored.and_then(|stored| stored.lines().next());
+    parsed(json).or_else(derived).unwrap_or_default()
+}
+
+/// [`binding_arguments`] with the types that they were declared with, if [`bind_with_types`] has kept those.
+#[must_use]
+pub fn binding_table(binding: &Binding, kind: ExchangeKind, stored: Option<&str>) -> FieldTable {
+    let typed = || {
+        let encoded = STANDARD.decode(stored?.lines().nth(1)?).ok()?;
+        Some(parse_field_table(&encoded[..]).ok()?.1)
+    };
+    typed().unwrap_or_else(|| field_table(&binding_arguments(binding, kind, stored)))
 }
 
 /// The command that adds a binding which was declared with these arguments.
@@ -100,6 +115,22 @@ pub fn bind(binding: Binding, kind: ExchangeKind, table: &FieldTable) -> Command
         Some(arguments) => Command::BindAsDeclared { binding, arguments },
         None => Command::Bind(binding),
     }
+}
+
+/// [`bind`] for machine version 6. If JSON loses a type, such as the width of an integer, a second line has the encoded table in base64.
+/// A client of AMQP 1.0 needs the types, because it compares them to find the binding that it removes.
+#[must_use]
+pub fn bind_with_types(binding: Binding, kind: ExchangeKind, table: &FieldTable) -> Command {
+    let json = kept_arguments(&binding, kind, table).unwrap_or_default();
+    if binding_table(&binding, kind, Some(&json)) != *table
+        && let Ok(encoded) = gen_field_table(table)(Vec::new().into())
+    {
+        let arguments = format!("{json}\n{}", STANDARD.encode(encoded.write));
+        if arguments.len() <= ARGUMENT_BYTES_MAX {
+            return Command::BindAsDeclared { binding, arguments };
+        }
+    }
+    bind(binding, kind, table)
 }
 
 /// None if they can be derived from the binding, or if their JSON would give another binding, as that of a decimal does.

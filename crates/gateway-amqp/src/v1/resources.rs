@@ -362,7 +362,7 @@ impl Ends {
             .filter(|binding| binding.destination == destination && binding.routing_key == self.key.as_str());
         let arguments = own.map(|binding| {
             let stored = exchange.binding_arguments.get(binding).map(AsRef::as_ref);
-            field_table(&declared::binding_arguments(binding, exchange.kind, stored))
+            declared::binding_table(binding, exchange.kind, stored)
         });
         Ok(arguments.collect())
     }
