@@ -189,6 +189,11 @@ impl From<BrokerError> for Fault {
             BrokerError::Rejected(Rejection::ExchangeNotFound(name)) => {
                 code.because(format_args!("no exchange '{name}' in vhost '{}'", name.vhost()))
             }
+            BrokerError::Rejected(Rejection::QueueLocked(name)) => code.because(format_args!(
+                "cannot obtain exclusive access to locked queue '{name}' in vhost '{}': it belongs to another connection, or the \
+                 exclusive property value does not match that of the original declaration",
+                name.vhost()
+            )),
             BrokerError::Rejected(Rejection::QueueConflict { queue, differing }) => {
                 code.because(inequivalent("queue", queue, queue.vhost(), differing))
             }

@@ -3,7 +3,7 @@
 import pytest
 from amqp1_client import Client, data, refused
 from amqp1_management import ManagementLinks, name_of, new_name
-from proton import Array, uint, ulong
+from proton import Array, float32, int32, short, uint, ulong
 
 
 def test_a_queue_is_declared_described_purged_and_deleted(client: Client, manage: ManagementLinks) -> None:
@@ -55,6 +55,10 @@ def test_an_exclusive_queue_belongs_to_its_connection(client: Client, manage: Ma
         assert ManagementLinks(owner).status("PUT", queue, {"exclusive": True}) == 201
         owner.receiver(queue)
         assert manage.status("DELETE", queue) == 400
+        # During its recovery, RabbitMQ's Java client repeats a declare only after these words.
+        _, refusal = manage.request("PUT", queue, {"exclusive": True})
+        assert "cannot obtain exclusive access to locked queue" in refusal
+        assert "the exclusive property value does not match that of the original declaration" in refusal
         with refused("amqp:resource-locked"):
             client.receiver(queue)
     manage.wait_until_deleted(queue)
@@ -88,6 +92,20 @@ def test_a_binding_is_deleted_at_its_location(client: Client, manage: Management
     assert manage.status("DELETE", location) == 204
     assert manage.status("DELETE", location) == 204
     assert client.sender(f"{exchange}/a%20b").outcome(data()) == "released"
+
+
+@pytest.mark.parametrize("kind", ["direct", "headers"])
+def test_a_binding_keeps_the_types_of_its_arguments(manage: ManagementLinks, kind: str) -> None:
+    """The Java and .NET clients remove only a binding whose arguments equal theirs."""
+    queue, exchange = manage.queue(), manage.exchange(kind)
+    arguments = {"int": int32(1), "long": 2, "short": short(3), "float": float32(0.5), "double": 4.0}
+    manage.bind(exchange, queue, "", dict(arguments))
+    query = f"/bindings?src={name_of(exchange)}&dstq={name_of(queue)}&key="
+    [found] = manage.request("GET", query)[1]
+    assert found["arguments"] == arguments
+    assert all(type(found["arguments"][name]) is type(value) for name, value in arguments.items())
+    assert manage.status("DELETE", found["location"]) == 204
+    assert manage.request("GET", query) == (200, [])
 
 
 def test_an_exchange_is_bound_to_an_exchange(client: Client, manage: ManagementLinks) -> None:
