@@ -3,7 +3,7 @@
 import pytest
 from amqp1_client import Client, bodies, data
 from amqp1_management import ManagementLinks
-from proton import Delivery, int32
+from proton import Delivery, Link, int32
 
 
 def numbers(start: int, end: int) -> list[bytes]:
@@ -65,6 +65,31 @@ def test_thousands_of_messages_pass_in_order(client: Client, manage: ManagementL
         assert {delivery.remote_state for delivery in deliveries} == {Delivery.ACCEPTED}
     receiver = client.receiver(queue, len(sent), settled=settled)
     assert [receiver.receive().body for _ in sent] == sent
+
+
+@pytest.mark.usefixtures("quorate")
+def test_lowering_and_raising_credit_keeps_the_order(client: Client, manage: ManagementLinks) -> None:
+    """RabbitMQ sends the messages in transit, and fails on the negative credit that Proton then reports."""
+    queue, count = manage.queue(), 3000
+    sender, receiver = client.sender(queue), client.receiver(queue)
+    received: list[object] = []
+    for start in range(0, count, 10):
+        # Each publish leases its message, so those are in transit while the credit falls to zero and rises again.
+        receiver.grant(20)
+        for body in numbers(start, start + 10):
+            sender.send(data(body))
+        client.flush()
+        received.append(receiver.receive().body)
+        receiver.grant(receiver.link.queued - receiver.link.credit)
+        received += [receiver.receive().body for _ in range(9)]
+    assert received == numbers(0, count)
+
+
+def test_a_settled_link_keeps_its_receiver_settle_mode(client: Client, queue: str) -> None:
+    """RabbitMQ's Go client asks for this pair, and refuses another answer."""
+    link = client.new_link("receiver", queue, settled=True)
+    link.rcv_settle_mode = Link.RCV_SECOND
+    assert client.attach(link).remote_rcv_settle_mode == Link.RCV_SECOND
 
 
 def test_a_higher_priority_consumer_goes_first(client: Client, manage: ManagementLinks) -> None:

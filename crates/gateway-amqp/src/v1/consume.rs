@@ -42,6 +42,8 @@ pub(super) struct Consumer {
     drain: Drain,
     /// Tells the current drain from one that was replaced when its task had already ended.
     drain_number: u64,
+    /// Set from the release of a delivery that had no credit, until the deliveries behind it have been released too.
+    stopping: Option<Running>,
     /// Set if its queue is a stream.
     pub(super) reading: Option<Reading>,
 }
@@ -91,6 +93,7 @@ impl Consumer {
             queued: 0,
             drain: Drain::None,
             drain_number: 0,
+            stopping: None,
             reading,
         }
     }
@@ -167,7 +170,7 @@ impl Connection {
         let wanted = self.wanted(id).min(CREDIT_AHEAD);
         let Some(consumer) = self
             .consumer(id)
-            .filter(|consumer| !matches!(consumer.drain, Drain::Found))
+            .filter(|consumer| !matches!(consumer.drain, Drain::Found) && consumer.stopping.is_none())
         else {
             return;
         };
@@ -202,8 +205,8 @@ impl Connection {
             .any(|delivery| delivery.link == id);
         let is_drained = match &mut link.role {
             Role::Consumer(consumer) if link.is_draining && link.credit > 0 => match consumer.drain {
-                Drain::None => return self.start_drain(id),
-                Drain::Running { .. } => false,
+                Drain::None if consumer.stopping.is_none() => return self.start_drain(id),
+                Drain::None | Drain::Running { .. } => false,
                 Drain::Found => consumer.reading.as_ref().is_none_or(Reading::is_drained),
             },
             _ => link.is_draining,
@@ -286,7 +289,7 @@ impl Connection {
     }
 
     fn deliver_lease(&mut self, id: LinkId, leased: &Leased, content: &Content) -> Result<()> {
-        let Some(consumer) = self.consumer(id) else {
+        let Some(consumer) = self.consumer(id).filter(|consumer| consumer.stopping.is_none()) else {
             self.withdraw(Held::Lease(leased.token));
             return Ok(());
         };
@@ -376,7 +379,10 @@ impl Connection {
             self.queued_bytes -= delivery.message.bytes();
             self.changed.insert(delivery.link);
             match (delivery.id, delivery.held) {
-                (None, held) => self.withdraw(held),
+                (None, held) => {
+                    self.stop_link(delivery.link);
+                    self.withdraw(held);
+                }
                 (Some(_), _) if session.unsettled.len() >= UNACKED_MAX => {
                     let problem = format!("a session has {UNACKED_MAX} unsettled deliveries; settle them");
                     return Err(violation(RESOURCE_LIMIT_EXCEEDED, problem));
@@ -402,7 +408,24 @@ impl Connection {
         }
     }
 
-    /// Gives back the deliveries of a link that ends, as far as they are not sent.
+    /// Releases all deliveries that the broker has granted to a link. With new credit they would overtake one that was released for the
+    /// lack of it.
+    fn stop_link(&mut self, id: LinkId) {
+        self.end_drain(id);
+        let stopping = self.start(self.handle.stop_link(id.consumer()), move |connection, ()| {
+            if let Some(consumer) = connection.consumer(id) {
+                consumer.stopping = None;
+                connection.changed.insert(id);
+            }
+            Ok(())
+        });
+        if let Some(consumer) = self.consumer(id) {
+            (consumer.stopping, consumer.asked, consumer.queued) = (Some(stopping), 0, 0);
+        }
+        self.withdraw_deliveries(id);
+    }
+
+    /// Gives back the deliveries of a link that ends or stops, as far as they are not sent.
     pub(super) fn withdraw_deliveries(&mut self, id: LinkId) {
         let link = self.links.get_mut(&id).expect("the caller saw it");
         let is_by_client = matches!(link.ending, Some(Ending::ByClient { .. } | Ending::WithSession));

@@ -146,6 +146,17 @@ impl Connection {
         OptionFuture::from(drained).map(drop)
     }
 
+    /// Sets a consumer's link credit to zero, and resolves when its deliveries in transit have been returned as events. It waits only briefly
+    /// for one of several partitions that has no leader.
+    pub fn stop_link(&self, consumer: ConsumerId) -> impl Future<Output = ()> + use<> {
+        let stopped = self
+            .session
+            .get()
+            .map(|session| session.lock().stop_link(consumer));
+        // Discarded: the consumer has ended.
+        OptionFuture::from(stopped).map(drop)
+    }
+
     /// Ends a [drain](Self::drain) early. It may have set the link credit to zero, but does not do so later.
     pub fn end_drain(&self, consumer: ConsumerId) {
         if let Some(session) = self.session.get() {

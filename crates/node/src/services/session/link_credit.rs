@@ -8,7 +8,8 @@
 //!
 //! A partition *occupies* its unused credit and its deliveries in transit. As with a [prefetch](super::credit), the partitions together
 //! never occupy more than the link's credit, so credit is lowered first, and raised elsewhere after the reply. A delivery can still
-//! arrive without credit, after a move, an outage or a lower credit. The gateway releases it.
+//! arrive without credit, after a move, an outage or a lower credit. The gateway then stops the link, and releases what arrives
+//! until it has stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,6 +66,8 @@ struct Demand {
     is_paused: bool,
     /// Gets the end of the current drain.
     drain: Option<oneshot::Sender<()>>,
+    /// The current drain is a stop: it has no credit, and waits only for the deliveries in transit.
+    is_stop: bool,
     /// The number of the last drain.
     drain_number: u64,
 }
@@ -117,10 +120,22 @@ impl Session {
     /// Uses the link credit for the messages that are ready, and then sets it to zero. The receiver resolves when those are passed on,
     /// or the drain or the consumer has ended.
     pub(crate) fn drain(&mut self, consumer: ConsumerId) -> oneshot::Receiver<()> {
+        self.start_drain(consumer, false)
+    }
+
+    /// Sets the link credit to zero. The receiver resolves when the deliveries in transit are passed on, or the consumer has ended.
+    pub(crate) fn stop_link(&mut self, consumer: ConsumerId) -> oneshot::Receiver<()> {
+        self.start_drain(consumer, true)
+    }
+
+    fn start_drain(&mut self, consumer: ConsumerId, is_stop: bool) -> oneshot::Receiver<()> {
         let (done, drained) = oneshot::channel();
         if let Some(link_credit) = self.link_credit(consumer) {
             link_credit.change(|state| {
-                state.demand.drain = Some(done);
+                if is_stop {
+                    state.demand.credit = 0;
+                }
+                (state.demand.drain, state.demand.is_stop) = (Some(done), is_stop);
                 state.demand.drain_number += 1;
                 link_credit.link.submit_commands(state);
             });
@@ -267,8 +282,10 @@ impl Link {
 impl State {
     /// Answers the drain, if no partition has a further message for it.
     fn finish_drain(&mut self) {
-        let number = self.demand.drain_number;
-        let is_drained = |share: &Share| share.empty_in == Some(number) && share.occupied() == 0;
+        let is_drained = |share: &Share| match self.demand.is_stop {
+            true => share.counted(Instant::now()) == 0,
+            false => share.empty_in == Some(self.demand.drain_number) && share.occupied() == 0,
+        };
         if self.shares.iter().all(is_drained)
             && let Some(done) = self.demand.drain.take()
         {
