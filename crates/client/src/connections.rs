@@ -89,6 +89,9 @@ pub struct ConnectionInfo {
     /// The client's properties as a JSON object; see [`Client::list_connection_details`].
     #[cfg_attr(feature = "json", serde(skip))]
     pub client_properties: Option<String>,
+    /// The container id of an AMQP 1.0 client; see [`Client::list_connection_details`].
+    #[cfg_attr(feature = "json", serde(skip))]
+    pub container_id: Option<String>,
     /// The channels, sorted by number; see [`Client::list_connection_details`].
     #[cfg_attr(feature = "json", serde(skip))]
     pub channel_details: Vec<ChannelInfo>,
@@ -411,7 +414,7 @@ from_wire! {
     ConnectionInfo => ConnectionInfo {
         node_id, protocol, user, vhost, address, name, channels, connected_at_ms, blocked, session, id, server_address, tls,
         received_bytes, sent_bytes, auth_mechanism, heartbeat = heartbeat_ms, frame_max, channel_max, client_properties,
-        channel_details, received_bytes_per_second, sent_bytes_per_second; node_name
+        container_id, channel_details, received_bytes_per_second, sent_bytes_per_second; node_name
     }
     ChannelInfo => ChannelInfo { number, prefetch, global_prefetch, confirm, transactional, unacked, unconfirmed, consumers }
     ChannelConsumer => ChannelConsumer { consumer, tag, queue, no_ack, exclusive, prefetch, arguments }

@@ -113,6 +113,7 @@ pub(crate) async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u1
         frame_max: tuned.frame_max,
         channel_max: tuned.channel_max,
         client_properties: client.json,
+        container_id: String::new(),
     };
     let connected = connect(wire, &broker, open.virtual_host.as_str(), name, handshake);
     let handle = connected.await.map_err(|fault| fault.at((10, 40)))?;

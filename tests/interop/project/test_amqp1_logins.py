@@ -102,6 +102,7 @@ def test_the_management_api_lists_and_closes_the_connection() -> None:
     with Client(user=user, password=user) as client:
         [connection] = wait_for("the connection in the list", listed)
         assert (connection["protocol"], connection["vhost"]) == ("AMQP 1-0", "/")
+        assert connection["container_id"] == client.connection.container
         api.delete(f"connections/{escape(connection['name'])}")
         with pytest.raises(Refused, match=r"^connection "):
             client.wait("the close", lambda: None)

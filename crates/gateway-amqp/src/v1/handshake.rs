@@ -185,6 +185,7 @@ async fn accept(wire: &mut Wire, broker: &Broker, mechanism: String, heartbeat: 
         frame_max,
         channel_max,
         client_properties: serde_json::Value::from(client_properties).to_string(),
+        container_id: open.container_id.clone(),
     };
     let vhost = open
         .hostname

@@ -45,6 +45,7 @@ pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::C
         frame_max: handshake.frame_max,
         channel_max: handshake.channel_max.into(),
         client_properties: handshake.client_properties,
+        container_id: handshake.container_id,
         channel_details: connection.channel_details.into_iter().map(channel_info).collect(),
     }
 }

@@ -147,6 +147,9 @@ fn json(connection: &ConnectionInfo) -> Value {
         "send_oct": connection.sent_bytes,
         "client_properties": object(connection.client_properties.as_deref().unwrap_or_default()),
     });
+    if let Some(id) = &connection.container_id {
+        fields["container_id"] = id.as_str().into();
+    }
     for (name, rate) in [
         ("recv_oct_details", connection.received_bytes_per_second),
         ("send_oct_details", connection.sent_bytes_per_second),

@@ -8746,6 +8746,9 @@ pub struct ConnectionInfo {
     pub received_bytes_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "24")]
     pub sent_bytes_per_second: ::core::option::Option<u64>,
+    /// For AMQP 1.0, with the details. Not sanitized.
+    #[prost(string, tag = "25")]
+    pub container_id: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ChannelInfo {

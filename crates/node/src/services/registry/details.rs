@@ -25,6 +25,8 @@ pub struct Handshake {
     pub channel_max: u16,
     /// A JSON object. The size of a frame before the login bounds it.
     pub client_properties: String,
+    /// Empty unless the protocol is AMQP 1.0. It has the same bound.
+    pub container_id: String,
 }
 
 /// The state of a channel, which its gateway keeps current. The counts change with every message, so they take no lock.

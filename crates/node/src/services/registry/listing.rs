@@ -195,6 +195,7 @@ impl Entry {
                 .collect();
         } else {
             info.handshake.client_properties = String::new();
+            info.handshake.container_id = String::new();
         }
         info
     }
