@@ -391,7 +391,7 @@ pub enum Command {
     BindAsDeclared {
         /// It alone identifies the binding.
         binding: Binding,
-        /// A JSON object, which a line with their types may follow. A binding that has such arguments already keeps them.
+        /// A line with a JSON object or nothing, and optionally a line with their types. A binding that already has such arguments keeps them.
         arguments: String,
     },
     /// Records zones and standbys.

@@ -74,6 +74,7 @@ impl<'a> Item<'a> {
         let (mut changed, mut copied) = (Vec::new(), 0);
         self.visit(values_max, |item| {
             let start = item.data.as_ptr().addr() - encoded.as_ptr().addr();
+            // Such a symbol has no elements, so it is replaced as an empty array is.
             let is_misspelt = misspelt.contains(&Some(item.data.as_ptr()));
             if item.kind() != Kind::Array && !is_misspelt || start < copied {
                 return Ok(());

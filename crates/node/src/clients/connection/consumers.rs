@@ -146,8 +146,8 @@ impl Connection {
         OptionFuture::from(drained).map(drop)
     }
 
-    /// Sets a consumer's link credit to zero, and resolves when its deliveries in transit have been returned as events. It waits only briefly
-    /// for one of several partitions that has no leader.
+    /// Sets a consumer's link credit to zero, and resolves when its deliveries in transit have been returned as events. It waits for
+    /// the leader of a queue's only partition, but only briefly for one of several. No drain may start or end meanwhile.
     pub fn stop_link(&self, consumer: ConsumerId) -> impl Future<Output = ()> + use<> {
         let stopped = self
             .session
