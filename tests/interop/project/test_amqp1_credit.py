@@ -74,7 +74,7 @@ def test_lowering_and_raising_credit_keeps_the_order(client: Client, manage: Man
     sender, receiver = client.sender(queue), client.receiver(queue)
     received: list[object] = []
     for start in range(0, count, 10):
-        # Each publish leases its message, so those are in transit while the credit falls to zero and rises again.
+        # These messages are in transit while the credit falls to zero and rises again.
         receiver.grant(20)
         for body in numbers(start, start + 10):
             sender.send(data(body))
