@@ -69,18 +69,18 @@ fn own_place() -> Result<(PathBuf, bool)> {
     let executable = env::current_exe().context("find this executable")?;
     let target = target_directory(&executable)
         .with_context(|| format!("{} is in no cargo target directory", executable.display()))?;
-    let is_test = executable.starts_with(target.join("deps"));
+    let is_test = executable.starts_with(target.join("build"));
     Ok((target, is_test))
 }
 
-/// `target/debug` of `target/debug/deps/some_test-0123`, or of a program
-/// directly in it.
+/// `target/debug` of a program directly in it, of an example, or of a test such as
+/// `target/debug/build/PACKAGE/HASH/out/some_test-0123`.
 fn target_directory(executable: &Path) -> Option<PathBuf> {
     let parent = executable.parent()?;
-    let directory = if parent.ends_with("deps") || parent.ends_with("examples") {
-        parent.parent()?
-    } else {
-        parent
+    let directory = match parent.file_name()?.to_str()? {
+        "examples" => parent.parent()?,
+        "out" => parent.ancestors().nth(4)?,
+        _ => parent,
     };
     let is_target = ["debug", "release", "dist"]
         .iter()
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn the_binary_is_looked_for_beside_the_tests() {
         let found = |path: &str| target_directory(Path::new(path));
-        assert_eq!(found("/t/debug/deps/e2e-01"), Some("/t/debug".into()));
+        assert_eq!(found("/t/debug/build/e2e/01/out/e2e-01"), Some("/t/debug".into()));
         assert_eq!(found("/t/release/jepsen"), Some("/t/release".into()));
         assert_eq!(found("/usr/bin/e2e"), None);
     }

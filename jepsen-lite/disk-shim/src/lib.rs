@@ -192,25 +192,29 @@ impl FaultyDisk {
     }
 }
 
-/// The library to preload: it is built with this crate, so it lies in the
-/// target folder of the current executable.
+/// The library to preload. Cargo builds it with this crate, once for each set of compiler flags, and this finds the
+/// newest one in the target folder of the current executable.
 pub fn library_path() -> Result<PathBuf> {
     let executable = std::env::current_exe().map_err(|source| Error::Io {
         what: "find the current executable".into(),
         source,
     })?;
-    let folders: Vec<PathBuf> = executable
+    let mut folders: Vec<PathBuf> = executable.parent().map(Path::to_owned).into_iter().collect();
+    let builds = executable
         .ancestors()
-        .skip(1)
-        .take(2)
-        .flat_map(|folder| [folder.join("deps"), folder.to_owned()])
-        .collect();
-    match folders
+        .find_map(|folder| fs::read_dir(folder.join("build").join(env!("CARGO_PKG_NAME"))).ok());
+    folders.extend(
+        builds
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|build| build.path().join("out")),
+    );
+    folders
         .iter()
         .map(|folder| folder.join(LIBRARY))
-        .find(|path| path.is_file())
-    {
-        Some(path) => Ok(path),
-        None => Err(Error::NoLibrary { looked_in: folders }),
-    }
+        .filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)))
+        .max()
+        .map(|(_, path)| path)
+        .ok_or(Error::NoLibrary { looked_in: folders })
 }
