@@ -341,9 +341,7 @@ fn summary(token: &TokenRights) -> String {
         ("user", token.user.clone()),
         (
             "mapped by",
-            mapping
-                .map(|it| format!("{}={}", it.claim, it.value))
-                .unwrap_or_default(),
+            mapping.map_or_default(|it| format!("{}={}", it.claim, it.value)),
         ),
         ("expires", timestamp_text(token.expires_at_ms)),
         ("role", token.role.as_str().to_owned()),

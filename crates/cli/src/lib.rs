@@ -521,10 +521,7 @@ mod tests {
             if command.has_subcommands() && command.get_after_help().is_none() {
                 continue;
             }
-            let help = command
-                .get_after_help()
-                .map(ToString::to_string)
-                .unwrap_or_default();
+            let help = command.get_after_help().map_or_default(ToString::to_string);
             let lines: Vec<_> = help.lines().filter_map(|line| line.strip_prefix("  ")).collect();
             assert!(!lines.is_empty(), "{} has no example", command.get_name());
             for line in lines {

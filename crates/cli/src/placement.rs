@@ -434,8 +434,7 @@ async fn recover(shard: u32, recovery: Recovery, context: &Context) -> Result<()
         .cluster()
         .status()
         .await
-        .map(|it| it.members)
-        .unwrap_or_default();
+        .map_or_default(|it| it.members);
     let member = members.iter().find(|member| member.node_id == node_id);
     let node = member.map_or_else(|| node_id.to_string(), |member| escaped_line(&member.name));
     context.output.show(

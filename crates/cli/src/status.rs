@@ -212,7 +212,7 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, is_checked: bo
     let latest = answering(answers)
         .map(|(_, node)| node)
         .max_by_key(|node| node.applied_index);
-    let sites = leading.or(latest).map(sites::sites_text).unwrap_or_default();
+    let sites = leading.or(latest).map_or_default(sites::sites_text);
     let health = match (
         leader(answers),
         problems.is_empty() && leading.is_none_or(sites::standbys_keep_up),

@@ -347,6 +347,7 @@ impl Task {
     }
 
     /// Opens a stream and sends the first frame.
+    #[allow(clippy::result_large_err)] // once for each stream
     async fn open(&mut self) -> Result<(Stream, Watchdog), (String, Failure)> {
         let pool = &self.client.caller.pool;
         let link = self

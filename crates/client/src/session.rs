@@ -251,6 +251,7 @@ impl Session {
     }
 
     /// Opens a stream on `link`, and opens or resumes the session on it.
+    #[allow(clippy::result_large_err)] // once for each stream
     async fn open_on(&mut self, link: crate::pool::Link, deadline: Instant) -> Result<Link, Failure> {
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // A session cannot be opened paused: `serve` pauses it right after.
@@ -493,7 +494,7 @@ impl Session {
             }
             let timer = Arc::new(LeaseTimer::new(&wire, now));
             let held = HeldLease {
-                token: self.hold_max.map(|_| wire.token.clone()).unwrap_or_default(),
+                token: self.hold_max.map_or_default(|_| wire.token.clone()),
                 timer: Arc::downgrade(&timer),
             };
             self.leases.held.insert(fence, held);

@@ -166,7 +166,7 @@ pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<Outcome>, BatchError> {
                 "{} bytes after the outcomes",
                 rest.len()
             ))),
-            Err(error) => Err(BatchError::Malformed(format!("outcomes: {error}"))),
+            Err(error) => Err(BatchError::Malformed(format!("outcomes: {error:?}"))),
         },
         Some((other, _)) => Err(BatchError::Malformed(format!("outcomes of format {other}"))),
         None => Err(BatchError::Truncated("outcomes")),
@@ -191,7 +191,7 @@ impl Batch {
             Vec::with_capacity((head.requests as usize).min(REQUESTS_PER_ENTRY_MAX));
         let mut command_before: &[u8] = &[];
         for number in 0..head.requests {
-            let malformed = |error| BatchError::Malformed(format!("request {number}: {error}"));
+            let malformed = |error| BatchError::Malformed(format!("request {number}: {error:?}"));
             let (id, rest) = postcard::take_from_bytes(encoded).map_err(malformed)?;
             // The publishes of a stream mostly differ in nothing but id and content.
             let (command, after) = match (requests.last(), rest.strip_prefix(command_before)) {

@@ -1,6 +1,5 @@
 //! The rolling state hash over all applied entries, their outcomes and their effects.
 
-use postcard::ser_flavors::{Flavor, Size};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -121,32 +120,12 @@ fn code(rejection: &Rejection) -> u8 {
 
 /// Appends the postcard of a value.
 pub(crate) fn encode_into(value: &impl Serialize, bytes: &mut Vec<u8>) {
-    postcard::serialize_with_flavor(value, Append(bytes)).expect("memory takes all that postcard writes");
+    postcard::serialize_with_flavor(value, bytes).expect("memory takes all that postcard writes");
 }
 
 /// The bytes of the postcard of a value.
 pub(crate) fn encoded_len(value: &impl Serialize) -> usize {
-    postcard::serialize_with_flavor(value, Size::default()).expect("counting cannot fail")
-}
-
-struct Append<'a>(&'a mut Vec<u8>);
-
-impl Flavor for Append<'_> {
-    type Output = ();
-
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
+    postcard::serialized_size(value).expect("counting cannot fail")
 }
 
 #[cfg(test)]

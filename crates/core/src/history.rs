@@ -101,8 +101,7 @@ impl StateMachine {
             history: record.history().cloned(),
             annotations: record
                 .annotations()
-                .map(|shared| Annotations::clone(shared))
-                .unwrap_or_default(),
+                .map_or_default(|shared| Annotations::clone(shared)),
             wall_offset: self.wall_offset,
         }
     }

@@ -423,7 +423,7 @@ impl StateMachine {
                     }
                     _ => None,
                 },
-                dedup_id: record.dedup_id().map(ToString::to_string).unwrap_or_default(),
+                dedup_id: record.dedup_id().map_or_default(ToString::to_string),
             };
             self.emit_event(queue, record.id, published);
             let position = self.insert_successor(queue, record, message.group(), predecessors.as_ref());

@@ -65,7 +65,7 @@ pub(crate) async fn status(request: Request<v1::StatusRequest>) -> Answer<v1::St
         behind_bytes: standby.behind_bytes,
     });
     Ok(Response::new(v1::StatusResponse {
-        zone: sites.zone.map(|zone| zone.to_string()).unwrap_or_default(),
+        zone: sites.zone.map_or_default(|zone| zone.to_string()),
         zone_risks: zone_risks.collect(),
         standbys: standbys.collect(),
         switching_to_node_ids: sites.switching_to.iter().map(|node| node.0).collect(),

@@ -89,7 +89,7 @@ fn node(member: MemberStatus) -> v1::RecoveryNode {
 fn group(group: GroupRecovery) -> v1::GroupRecovery {
     v1::GroupRecovery {
         shard: group.shard.0.into(),
-        placement: group.placement.map(|name| name.to_string()).unwrap_or_default(),
+        placement: group.placement.map_or_default(|name| name.to_string()),
         source: group.source.map(node),
         last_index: group.last_index,
         applied_at_ms: group.applied_at.map_or(0, |at| at.0),

@@ -80,7 +80,6 @@ pub fn authorization(headers: &HeaderMap) -> Option<&[u8]> {
 
 /// Serves a router until `shutdown` resolves and the in-flight requests finish.
 #[inline(never)]
-#[must_use]
 pub fn serve_router(listener: Listener, broker: Broker, router: Router, shutdown: Task) -> Task {
     let shutdown = shutdown.shared();
     let stop = Box::pin(shutdown.clone());

@@ -53,7 +53,6 @@ struct Metrics {
 
 /// Answers on the health port until `shutdown` resolves.
 #[inline(never)]
-#[must_use]
 pub fn serve(listener: Listener, broker: Broker, rabbitmq: Option<RabbitmqMetrics>, shutdown: Task) -> Task {
     let service = health(broker.clone()).merge(metrics(&broker, true, rabbitmq));
     serve_router(listener, broker, service, shutdown)
@@ -61,7 +60,6 @@ pub fn serve(listener: Listener, broker: Broker, rabbitmq: Option<RabbitmqMetric
 
 /// Serves only the metrics under RabbitMQ's names until `shutdown` resolves.
 #[inline(never)]
-#[must_use]
 pub fn serve_rabbitmq(listener: Listener, broker: Broker, rabbitmq: RabbitmqMetrics, shutdown: Task) -> Task {
     let service = metrics(&broker, false, Some(rabbitmq));
     serve_router(listener, broker, service, shutdown)

@@ -4,6 +4,7 @@
 //! complete, and the parser remembers where its arguments are, so input that arrives slowly is not parsed again. It reserves
 //! nothing for a length that is announced.
 
+use core::fmt::NumBuffer;
 use std::io::Write as _;
 use std::ops::Range;
 
@@ -198,7 +199,7 @@ impl Writer<'_> {
         }
         self.output.push(kind);
         self.output
-            .extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+            .extend_from_slice(number.format_into(&mut NumBuffer::new()).as_bytes());
         self.output.extend_from_slice(b"\r\n");
         self
     }

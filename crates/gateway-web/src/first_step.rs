@@ -30,9 +30,7 @@ pub(crate) async fn run(
 ) -> Result<Response> {
     // The rest of the query may hold a secret.
     let vhost = input::vhost_of(request.uri()).ok().flatten();
-    let vhost = vhost
-        .map(|name| format!(" in vhost '{name}'"))
-        .unwrap_or_default();
+    let vhost = vhost.map_or_default(|name| format!(" in vhost '{name}'"));
     let what = format!("{} {}{vhost}", request.method(), request.uri().path());
     let received = async {
         let admitted = broker.admit_request(rpc, &what).await?;

@@ -134,7 +134,6 @@ pub fn run<'a>(
 }
 
 /// Like [`run`], against an AMQP broker.
-#[must_use]
 pub fn run_amqp<'a>(
     args: &'a BenchArgs,
     urls: Vec<Url>,

@@ -80,7 +80,7 @@ impl Series {
     pub(crate) fn end(&self, now_ns: u64) -> Vec<Second> {
         let ended = |track: &Mutex<Option<Track>>| {
             let track = lock(track).take();
-            track.map(|track| track.end(now_ns)).unwrap_or_default()
+            track.map_or_default(|track| track.end(now_ns))
         };
         let (confirms, deliveries) = (ended(&self.confirms), ended(&self.deliveries));
         let both = confirms.into_iter().zip(deliveries).zip(0..);

@@ -145,7 +145,7 @@ pub fn parameter_value(policy: &Policy, definition: &Arguments) -> Value {
 /// The keys of both policies, as RabbitMQ shows them: of a limit the smaller, and else the operator's.
 #[must_use]
 pub fn effective_definition(policies: &Policies) -> Arguments {
-    let of = |policy: &Option<Arc<Policy>>| policy.as_deref().map(definition).unwrap_or_default();
+    let of = |policy: &Option<Arc<Policy>>| policy.as_deref().map_or_default(definition);
     let mut merged = of(&policies.regular);
     for (key, value) in of(&policies.operator) {
         let age = |value: &Value| Some(parse_max_age(value.as_str()?)?.0);

@@ -71,9 +71,7 @@ pub fn text(value: &AMQPValue) -> String {
                 .map(|(name, value)| format!("{name}: {}", text(value)));
             format!("{{{}}}", joined(&mut fields))
         }
-        other => as_integer(other)
-            .map(|number| number.to_string())
-            .unwrap_or_default(),
+        other => as_integer(other).map_or_default(|number| number.to_string()),
     }
 }
 

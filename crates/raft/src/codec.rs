@@ -253,13 +253,13 @@ impl MembershipShape {
 
 fn with_version<T: Serialize>(shape: &T) -> Vec<u8> {
     let mut out = vec![VERSION];
-    out.extend(postcard::to_allocvec(shape).expect("a plain shape is always encodable"));
+    out.extend(postcard::to_vec(shape).expect("a plain shape is always encodable"));
     out
 }
 
 fn read_shape<'a, T: Deserialize<'a>>(what: &'static str, bytes: &'a [u8]) -> Result<T, Malformed> {
     version(what, bytes)?;
-    postcard::from_bytes(&bytes[1..]).map_err(|error| Malformed::new(what, error))
+    postcard::from_bytes(&bytes[1..]).map_err(|error| Malformed::new(what, format!("{error:?}")))
 }
 
 fn version(what: &'static str, bytes: &[u8]) -> Result<(), Malformed> {

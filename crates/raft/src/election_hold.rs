@@ -60,7 +60,8 @@ impl ElectionHold {
         if self.is_held() {
             return None;
         }
-        Some(pre_vote.await).filter(|_| !self.is_held())
+        let result = pre_vote.await;
+        (!self.is_held()).then_some(result)
     }
 
     /// Whether openraft's core waits for a write.

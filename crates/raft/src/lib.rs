@@ -126,6 +126,7 @@ pub mod simulation;
 mod sizing;
 pub mod snapshot;
 mod standby;
+mod state_lock;
 pub mod state_machine;
 mod status;
 mod stored;

@@ -214,13 +214,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.log.put_committed(
-            committed
-                .as_ref()
-                .map(codec::encode_log_id)
-                .unwrap_or_default()
-                .into(),
-        );
+        self.log
+            .put_committed(committed.as_ref().map_or_default(codec::encode_log_id).into());
         Ok(())
     }
 

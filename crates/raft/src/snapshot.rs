@@ -752,7 +752,7 @@ fn store_all(
 }
 
 fn cluster_of(identity: &Identity) -> [u8; 16] {
-    identity.cluster().map(|id| id.0).unwrap_or_default()
+    identity.cluster().map_or_default(|id| id.0)
 }
 
 fn store_contents(store: &Store, contents: Vec<wire::Content>) -> io::Result<()> {

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use quorate_core::Applied;
 use quorate_core::batch;
 use quorate_core::command::Request;
@@ -35,6 +35,7 @@ use crate::long_apply::Applying;
 use crate::redundancy::Condition;
 use crate::revisions::Revisions;
 use crate::snapshot::{self, Builder, SnapshotData, View};
+use crate::state_lock::StateLock;
 use crate::status::Alarm;
 use crate::superseded::FormerMembers;
 use crate::types::{Answer, Batch, LogId, Member, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -125,7 +126,7 @@ pub struct MachineAdapter {
 pub(crate) struct Shared {
     pub(crate) node_id: u64,
     pub(crate) store: Arc<Store>,
-    pub(crate) broker: RwLock<quorate_core::StateMachine>,
+    pub(crate) broker: StateLock<quorate_core::StateMachine>,
     /// Where apply runs. A task of another runtime that reads `broker` may block its thread for a whole entry.
     pub(crate) runtime: tokio::runtime::Handle,
     position: Mutex<Position>,
@@ -187,7 +188,7 @@ impl MachineAdapter {
         let shared = Shared {
             node_id,
             store,
-            broker: RwLock::new(quorate_core::StateMachine::new()),
+            broker: StateLock::new(quorate_core::StateMachine::new()),
             runtime: tokio::runtime::Handle::current(),
             position: Mutex::default(),
             observer,

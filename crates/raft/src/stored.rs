@@ -34,7 +34,6 @@ struct Unobserved;
 impl StoredGroup {
     /// Opens a directory that holds a store, and writes nothing to it. It works in `scratch`, a new directory that the caller removes.
     #[inline(never)]
-    #[must_use]
     pub fn open(dir: PathBuf, scratch: PathBuf) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let copy = WorkingCopy::create(&dir, &scratch).map_err(StartError::Open)?;

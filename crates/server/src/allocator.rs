@@ -2,36 +2,32 @@
 
 use std::env;
 
-use crate::exit;
+use mimalloc::sys::{mi_option_arena_purge_mult, mi_option_page_max_reclaim, mi_option_purge_delay};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The milliseconds for which mimalloc keeps freed memory: 1,000 by default.
-const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
-/// Below this many bytes of memory or of `--memory-max`, a node keeps none.
+/// Below this many bytes of memory or of `--memory-max`, a node keeps no freed memory.
 const SMALL_MACHINE_BYTES: u64 = 1 << 30;
-/// How many partly used pages of one size a thread takes back when it frees a block in them: any number by default. Only that
-/// thread can release such a page, and an idle thread does not, so the memory of a burst would stay resident.
-const PAGE_MAX_RECLAIM: &str = "MIMALLOC_PAGE_MAX_RECLAIM";
 
-/// Replaces this process by one that returns freed memory sooner. mimalloc reads its settings only at the start of a
-/// process. If the replacement fails, this process goes on.
-pub(crate) fn restart_with_settings(memory_max: Option<u64>) {
-    if env::var_os(PURGE_DELAY).is_none() {
-        let limits = [quorate_node::memory_limit(), memory_max];
-        let is_small = limits
-            .into_iter()
-            .flatten()
-            .any(|bytes| bytes < SMALL_MACHINE_BYTES);
-        let settings = [
-            (PURGE_DELAY, if is_small { "0" } else { "100" }),
-            (PAGE_MAX_RECLAIM, "2"),
-        ];
-        let _failed = exit::restart_with(
-            settings
-                .into_iter()
-                .filter(|(name, _)| env::var_os(name).is_none()),
-        );
+/// Makes mimalloc return freed memory sooner. An option whose environment variable is set keeps that value.
+pub(crate) fn configure(memory_max: Option<u64>) {
+    let is_small = [quorate_node::memory_limit(), memory_max]
+        .into_iter()
+        .flatten()
+        .any(|bytes| (1..SMALL_MACHINE_BYTES).contains(&bytes));
+    let purge_delay_ms = if is_small { 0 } else { 100 };
+    let options = [
+        // Freed memory is kept for the product of these two: 4 s by default.
+        ("MIMALLOC_PURGE_DELAY", mi_option_purge_delay, purge_delay_ms),
+        ("MIMALLOC_ARENA_PURGE_MULT", mi_option_arena_purge_mult, 1),
+        // How many partly used pages of one size a thread takes back when it frees a block in them. Only that thread can
+        // release such a page, and an idle thread does not, so the memory of a burst would stay resident.
+        ("MIMALLOC_PAGE_MAX_RECLAIM", mi_option_page_max_reclaim, 2),
+    ];
+    for (variable, option, value) in options {
+        if env::var_os(variable).is_none() {
+            mimalloc::option_set(option, value);
+        }
     }
 }

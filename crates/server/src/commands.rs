@@ -118,7 +118,7 @@ fn grouped(program: clap::Command) -> clap::Command {
         commands.push_str(&format!("{header}{heading}:{header:#}\n"));
         for name in *names {
             let about = program.find_subcommand(name).and_then(clap::Command::get_about);
-            let about = about.map(ToString::to_string).unwrap_or_default();
+            let about = about.map_or_default(ToString::to_string);
             commands.push_str(&format!("  {literal}{name:width$}{literal:#}  {about}\n"));
         }
         commands.push('\n');

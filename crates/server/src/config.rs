@@ -67,14 +67,6 @@ pub(crate) struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// The bytes of `--memory-max`, if it is set and valid. A configuration file that is a pipe stays unread.
-    pub(crate) fn memory_max(&self) -> Option<u64> {
-        let file = self.config.as_ref().filter(|path| path.is_file());
-        let text = file.and_then(|path| io::read_to_string(text::decode(File::open(path).ok()?).ok()?).ok());
-        let settings = Settings::merge(&self.overrides, &text.unwrap_or_default()).ok()?;
-        settings.memory_max.map(|size| size.0).filter(|bytes| *bytes > 0)
-    }
-
     /// Reads the file, merges all sources, and validates the result.
     pub(crate) fn load(self) -> Result<Config, Fatal> {
         let in_file = |problem: String| {
@@ -464,6 +456,11 @@ impl Config {
     /// Where the node keeps its data.
     pub(crate) fn data(&self) -> &Path {
         &self.node.data_dir
+    }
+
+    /// The bytes of `--memory-max`, if it is set.
+    pub(crate) fn memory_max(&self) -> Option<u64> {
+        self.node.memory_max
     }
 
     /// See [`recovery::prepare`].

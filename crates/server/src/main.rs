@@ -94,8 +94,6 @@ fn run_command() -> ExitCode {
 }
 
 fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
-    // Before the configuration is read, which may come from a pipe.
-    allocator::restart_with_settings(args.memory_max());
     telemetry::start_output()?;
     // Load the configuration and start logging.
     if let Some(parent) = args.die_with_parent {
@@ -116,6 +114,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
         print!("{}", config.to_toml());
         return Ok(ExitCode::SUCCESS);
     }
+    allocator::configure(config.memory_max());
     telemetry::start(&config.log, config.log_format)?;
     for warning in &config.warnings {
         tracing::warn!("{warning}");

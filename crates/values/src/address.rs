@@ -37,7 +37,7 @@ pub fn address(text: &str, default_port: u16) -> Result<String, String> {
     let text = text.trim();
     let parts = match (host(text), text.rsplit_once(':')) {
         // A number alone is more likely a port than a host.
-        (Ok(host), _) => Some((host, default_port)).filter(|_| host.parse::<u32>().is_err()),
+        (Ok(host), _) => host.parse::<u32>().is_err().then_some((host, default_port)),
         (Err(_), Some((name, port))) => host(name).ok().zip(port.parse().ok()),
         (Err(_), None) => None,
     };

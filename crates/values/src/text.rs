@@ -106,7 +106,7 @@ fn missing_utf16_mark(sample: &[u8]) -> Option<[u8; 2]> {
             .all(|character| character == '\0' || is_text(character));
     let line_end_bytes = sample.iter().filter(|byte| is_line_end(**byte)).count();
     let score = |unit: fn([u8; 2]) -> u16| {
-        let units = sample.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+        let units = sample.as_chunks().0.iter().copied().map(unit);
         // From Greek to Arabic, the high byte of a letter is a control character.
         let is_one_word = sample.len() >= 6 && units.clone().all(|unit| (0x370..0x700).contains(&unit));
         let ascii: Vec<u8> = units

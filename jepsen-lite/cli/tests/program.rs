@@ -29,8 +29,8 @@ fn call(arguments: &[&str]) -> (String, String, i32) {
         stderr,
     } = output.expect("it can be started");
     (
-        String::from_utf8_lossy(&stdout).into_owned(),
-        String::from_utf8_lossy(&stderr).into_owned(),
+        String::from_utf8_lossy_owned(stdout),
+        String::from_utf8_lossy_owned(stderr),
         status.code().expect("no signal ends it"),
     )
 }

@@ -111,8 +111,8 @@ impl Header {
             self.b,
             self.c,
         ];
-        for (slot, number) in bytes[8..].chunks_exact_mut(8).zip(numbers) {
-            slot.copy_from_slice(&number.to_le_bytes());
+        for (slot, number) in bytes[8..].as_chunks_mut().0.iter_mut().zip(numbers) {
+            *slot = number.to_le_bytes();
         }
         bytes
     }

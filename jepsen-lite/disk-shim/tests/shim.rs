@@ -268,7 +268,7 @@ fn role() {
                 OpenOptions::new().append(true).open("../acked").unwrap(),
             );
             File::open(".").unwrap().sync_all().unwrap();
-            for number in 0_u64.. {
+            for number in 0..=u64::MAX {
                 log.write_all_at(&[number.to_le_bytes(); 100].concat(), number * 800)
                     .unwrap();
                 if number % 3 == 0 {

@@ -75,7 +75,7 @@ fn cargo(repository: &Path, arguments: &[&str]) -> Result<String> {
         arguments.join(" "),
         output.status
     );
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// The path of the program with that name, from cargo's messages.

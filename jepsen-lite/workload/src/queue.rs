@@ -399,7 +399,7 @@ impl Drop for Leaving<'_> {
     fn drop(&mut self) {
         if let Some(backlog) = self.0 {
             let less = |backlog: u64| Some(backlog.saturating_sub(1));
-            let _ = backlog.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+            let _ = backlog.try_update(Ordering::Relaxed, Ordering::Relaxed, less);
         }
     }
 }

@@ -223,7 +223,7 @@ pub(super) async fn exchange(port: u16, bytes: &[u8]) -> Result<String> {
         socket.read_to_end(&mut answer).await
     })
     .await?;
-    Ok(String::from_utf8_lossy(&answer).into_owned())
+    Ok(String::from_utf8_lossy_owned(answer))
 }
 
 /// The handshake, and the opening of channel 1.

@@ -129,7 +129,7 @@ impl Page {
 
 impl<'a> Comment<'a> {
     fn parse(line: usize, text: &'a str) -> Option<Self> {
-        let inner = text.trim().strip_prefix("<!--")?.strip_suffix("-->")?;
+        let inner = text.trim().strip_circumfix("<!--", "-->")?;
         let (key, value) = inner.split_once(':').unwrap_or((inner, ""));
         let (key, value) = (key.trim(), value.trim());
         Some(Self { line, key, value })

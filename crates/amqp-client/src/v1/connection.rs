@@ -617,7 +617,7 @@ impl LinkState {
 
 impl Refusal {
     pub(super) fn of(error: Option<Error>) -> Self {
-        error.map(Self::from).unwrap_or_default()
+        error.map_or_default(Self::from)
     }
 }
 

@@ -480,7 +480,7 @@ fn name(delivery: &Delivery) -> String {
     let id = delivery.message_id().map(String::from_utf8_lossy);
     format!(
         "the message {}of {} bytes with the routing key '{}'",
-        id.map(|id| format!("'{id}' ")).unwrap_or_default(),
+        id.map_or_default(|id| format!("'{id}' ")),
         delivery.body.len(),
         String::from_utf8_lossy(&delivery.routing_key)
     )

@@ -151,7 +151,7 @@ impl StreamCopy {
         let (Some(oldest), Some(first), Some(last)) = (oldest, self.first, self.last_offset()) else {
             return count;
         };
-        let before_first = Some(0..first).filter(|_| !self.has_removed);
+        let before_first = (!self.has_removed).then_some(0..first);
         let gaps = self.gaps.iter().chain(&before_first);
         let inner = gaps.map(|gap| gap.end.saturating_sub(gap.start.max(oldest)));
         let outer = count.saturating_sub((last + 1).saturating_sub(oldest));

@@ -121,7 +121,7 @@ async fn carry_out(call: MoveBuilder, to: &str, context: &Context) -> Result<(),
             message: format!("the move was undone, and the queues are where they were: {reason}"),
         });
     }
-    let paused = ended.map(|it| it.paused).unwrap_or_default();
+    let paused = ended.map_or_default(|it| it.paused);
     context.output.show(
         || Extended {
             base: &plan,
@@ -152,7 +152,7 @@ async fn follow(id: u64, context: &Context) -> Result<EndedMove, Failure> {
                     return Ok(ended.clone());
                 }
                 answered_at = Instant::now();
-                status.running.as_ref().map(progress_text).unwrap_or_default()
+                status.running.as_ref().map_or_default(progress_text)
             }
             // The move was accepted, so this must not read as "not applied".
             Err(error)

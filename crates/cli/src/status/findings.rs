@@ -48,9 +48,7 @@ fn line(finding: &Finding) -> String {
         _ => "queue show",
     };
     let vhost = Some(finding.vhost.as_str()).filter(|vhost| *vhost != "/");
-    let place = vhost
-        .map(|vhost| format!(" in vhost {vhost}"))
-        .unwrap_or_default();
+    let place = vhost.map_or_default(|vhost| format!(" in vhost {vhost}"));
     let flags = vhost_flag(vhost) + if name.starts_with('-') { " --" } else { "" };
     let command = format!("quorate {command}{flags} {}", quoted(name));
     escaped_line(&format!(

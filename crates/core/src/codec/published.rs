@@ -82,7 +82,7 @@ mod tests {
                 replaced: id(4),
             }],
         };
-        let bytes = postcard::to_allocvec(&published).unwrap();
+        let bytes = postcard::to_vec(&published).unwrap();
         assert_eq!(bytes, [9, 0, 2, 0, 2, 1, 3, 0, 4, 6, 2, 4, 0, 4, 6]);
         assert_eq!(postcard::from_bytes(&bytes), Ok(published));
     }

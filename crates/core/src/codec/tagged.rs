@@ -68,7 +68,7 @@ mod tests {
             single_active_consumer: true,
             ..Settings::default()
         };
-        let bytes = postcard::to_allocvec(&settings).unwrap();
+        let bytes = postcard::to_vec(&settings).unwrap();
         assert_eq!(bytes, [2, 2, 9, 15, 1]);
         assert_eq!(postcard::from_bytes(&bytes), Ok(settings));
     }
@@ -80,7 +80,7 @@ mod tests {
             length_max: Some(0),
             ..SettingsPatch::default()
         };
-        let bytes = postcard::to_allocvec(&patch).unwrap();
+        let bytes = postcard::to_vec(&patch).unwrap();
         assert_eq!(postcard::from_bytes(&bytes), Ok(patch));
     }
 

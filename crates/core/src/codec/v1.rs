@@ -3,8 +3,10 @@
 //! Postcard is positional, so each type lists its fields in the released order.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{self, Command, ExchangeKind, Overflow};
@@ -148,7 +150,9 @@ pub(crate) fn encode_command(command: &Command, bytes: &mut Vec<u8>) {
 }
 
 /// Decodes the command at the start of `bytes`, and returns what follows it.
-pub(crate) fn take_command(bytes: &[u8]) -> postcard::Result<(Command, &[u8])> {
+pub(crate) fn take_command(
+    bytes: &[u8],
+) -> Result<(Command, &[u8]), DeserializerError<UnexpectedEnd, Infallible>> {
     match bytes {
         [variant @ (DECLARE_QUEUE | UPDATE_QUEUE), fields @ ..] => {
             let ((name, settings), rest) = postcard::take_from_bytes::<(_, SettingsPatch)>(fields)?;

@@ -50,7 +50,7 @@ impl Exchanges {
             routing_key: (exchange.is_some() || !routing_key.is_empty()).then(|| routing_key.to_owned()),
             extra_keys: extra_keys.to_vec(),
             exchange: exchange.cloned(),
-            headers: headers.map(|all| self.named_headers(all)).unwrap_or_default(),
+            headers: headers.map_or_default(|all| self.named_headers(all)),
             generation: headers.map(|_| self.header_generation),
         }
     }

@@ -243,7 +243,7 @@ impl StateMachine {
 
     /// Replaces the messages with the dedup id of a cancel. Returns the newest that was removed.
     pub(crate) fn apply_cancel(&mut self, queue: QueueId, cancel: &Record) -> Option<MessageId> {
-        let dedup_id = cancel.dedup_id().map(ToString::to_string).unwrap_or_default();
+        let dedup_id = cancel.dedup_id().map_or_default(ToString::to_string);
         self.emit_event(queue, cancel.id, Change::Cancel { dedup_id });
         self.replace(queue, cancel).newest
     }

@@ -745,7 +745,7 @@ impl Message {
             group: queue.groups.name(record.group),
             annotated: AnnotatedHistory {
                 history: history.map(|history| *history),
-                annotations: annotations.map(Arc::unwrap_or_clone).unwrap_or_default(),
+                annotations: annotations.map_or_default(Arc::unwrap_or_clone),
             },
             due_at: queue.due_at(position, record),
             delivery_time: queue.delivery_times.get(position).copied(),

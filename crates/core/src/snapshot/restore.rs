@@ -136,7 +136,7 @@ where
                 "{} bytes after a frame",
                 rest.len()
             ))),
-            Err(error) => Err(RestoreError::Corrupt(error.to_string())),
+            Err(error) => Err(RestoreError::Corrupt(format!("a malformed frame: {error:?}"))),
         }
     }
 

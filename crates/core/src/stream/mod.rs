@@ -185,7 +185,7 @@ impl StateMachine {
         let content = record.content();
         let letter = record.extra.and_then(|extra| {
             let (dead_letter, history) = (extra.dead_letter?, extra.history.map(|it| *it));
-            let annotations = extra.annotations.map(Arc::unwrap_or_clone).unwrap_or_default();
+            let annotations = extra.annotations.map_or_default(Arc::unwrap_or_clone);
             let letter = Letter {
                 dead_letter,
                 history,

@@ -207,7 +207,7 @@ impl Outcome {
         Ok(match state {
             Some(DeliveryState::Accepted(_)) => Self::plain(Decision::Ack),
             Some(DeliveryState::Rejected(rejected)) => Self {
-                reason: rejected.error.as_ref().map(describe).unwrap_or_default(),
+                reason: rejected.error.as_ref().map_or_default(describe),
                 ..Self::plain(Decision::Discard)
             },
             Some(DeliveryState::Modified(modified)) => Self::of_modified(modified, encoded)?,

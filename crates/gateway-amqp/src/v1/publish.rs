@@ -200,7 +200,7 @@ impl Connection {
             _ if transfer.aborted => return Ok(None),
             None if !transfer.more => payload,
             earlier => {
-                let mut bytes = earlier.map(|earlier| earlier.bytes).unwrap_or_default();
+                let mut bytes = earlier.map_or_default(|earlier| earlier.bytes);
                 bytes.extend_from_slice(&payload);
                 if bytes.len() > MESSAGE_BYTES_MAX {
                     return Err(refuse(

@@ -33,8 +33,7 @@ pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::C
         id: connection.id,
         server_address: socket
             .server_address
-            .map(|address| address.to_string())
-            .unwrap_or_default(),
+            .map_or_default(|address| address.to_string()),
         tls: socket.is_tls,
         received_bytes: socket.received_bytes as u64,
         sent_bytes: socket.sent_bytes as u64,

@@ -125,7 +125,7 @@ setting_types! {
         |mode| Some(mode.name().to_owned());
     Option<Rate> as String:
         |text, field, _| Rate::parse(&text).map(Some).ok_or_else(|| invalid(field, format!("expected {}", Rate::EXPECTED))),
-        |rate| Some(rate.map(|rate| rate.to_string()).unwrap_or_default());
+        |rate| Some(rate.map_or_default(|rate| rate.to_string()));
     Option<String> as String:
         |text, _, _| cleared_if_empty(Some(text), |text| Ok(text.to_owned())),
         |text| text.clone();

@@ -68,12 +68,8 @@ fn identity(broker: &Broker, share: &Share<'_>, page: &mut Page) {
         .members
         .iter()
         .find(|member| member.node_id == status.node_id);
-    let cluster = share
-        .cluster_name
-        .as_deref()
-        .map(stored_value)
-        .unwrap_or_default();
-    let cluster_id = status.cluster_id.map(|id| id.to_string()).unwrap_or_default();
+    let cluster = share.cluster_name.as_deref().map_or_default(stored_value);
+    let cluster_id = status.cluster_id.map_or_default(|id| id.to_string());
     let identity = [
         ("rabbitmq_node", own.map_or("", |member| &member.name)),
         (
@@ -105,7 +101,7 @@ async fn queues(broker: &Broker, share: &Share<'_>, page: &mut Page) -> Option<u
     while let Some(mut views) = share.next_queues(&mut after).await {
         count += views.len() as u64;
         views.retain(|view| page.has_vhost(view.name.vhost()));
-        let heads = Some(&mut heads).filter(|_| page.has_objects() && page.has(&table::QUEUE_HEAD));
+        let heads = (page.has_objects() && page.has(&table::QUEUE_HEAD)).then_some(&mut heads);
         let gauges = broker.gauges(&views, heads).await;
         for view in views {
             let queue = Queue {

@@ -134,7 +134,7 @@ async fn add_user(
         .add_user(
             &user,
             input.password.as_deref(),
-            input.role.map(Role::from).unwrap_or_default(),
+            input.role.map_or_default(Role::from),
         )
         .await?;
     Ok(Json(UserChanged {

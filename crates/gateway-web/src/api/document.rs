@@ -72,7 +72,7 @@ fn complete(mut operation: Value, path: &str, tag: &str) -> Value {
     let name = json!({ "type": "string", "minLength": 1 });
     let mut parameters: Vec<Value> = path
         .split('/')
-        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
+        .filter_map(|part| part.strip_circumfix('{', '}'))
         .map(|part| json!({ "name": part, "in": "path", "required": true, "schema": name }))
         .collect();
     parameters.extend(operation["parameters"].as_array().into_iter().flatten().cloned());

@@ -224,10 +224,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>> {
         return Ok(None);
     };
     let key = str::from_utf8(key.as_bytes()).map_err(|_| Problem::invalid("Idempotency-Key is UTF-8"))?;
-    let key = key
-        .strip_prefix('"')
-        .and_then(|key| key.strip_suffix('"'))
-        .unwrap_or(key);
+    let key = key.strip_circumfix('"', '"').unwrap_or(key);
     Ok((!key.is_empty()).then(|| key.to_owned()))
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn details_of_queue(call: &Call, queue: &QueueView) -> Result<V
     let sessions = Vec::from_iter(consumers.keys().map(|(session, _)| *session));
     let client = call.visitor.login().await?;
     let found = client.connection_details_of_sessions(&sessions).await;
-    let mut details = on_channels(found.map(|all| all.connections).unwrap_or_default()).await;
+    let mut details = on_channels(found.map_or_default(|all| all.connections)).await;
     let complete = |(id, consumer)| merged(consumer, details.remove(&id).unwrap_or_else(without_channel));
     Ok(consumers.into_iter().map(complete).collect())
 }

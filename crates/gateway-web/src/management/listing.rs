@@ -148,7 +148,7 @@ impl Listing {
         let item = self.sort.is_some().then(json);
         let field = self.sort.as_ref().zip(item.as_ref());
         let field = field.and_then(|(path, item)| path.split('.').try_fold(item, Value::get));
-        let key = field.map(sort_key).unwrap_or_default();
+        let key = field.map_or_default(sort_key);
         self.page.add(key, || {
             selected(item.unwrap_or_else(json), &self.columns).to_string()
         });

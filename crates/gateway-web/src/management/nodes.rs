@@ -96,7 +96,7 @@ pub(super) fn own_name(call: &Call) -> String {
         .members
         .into_iter()
         .find(|member| member.node_id == status.node_id);
-    own.map(|member| member.name).unwrap_or_default()
+    own.map_or_default(|member| member.name)
 }
 
 impl Members {
@@ -104,7 +104,7 @@ impl Members {
         let members = call.broker.status().members;
         let leader = members.iter().find(|member| member.leader);
         Self {
-            leader: leader.map(|member| member.name.clone()).unwrap_or_default(),
+            leader: leader.map_or_default(|member| member.name.clone()),
             names: members
                 .into_iter()
                 .filter(|member| member.voter || !member.standby)

@@ -51,7 +51,6 @@ impl Broker {
     }
 
     /// Gives each client of a listener a task with its anonymous handle, until `shutdown` resolves and they have ended.
-    #[must_use]
     pub fn serve(
         self,
         listener: Listener,
@@ -67,7 +66,7 @@ impl Broker {
     /// The caller's socket. The default if it has none.
     #[must_use]
     pub fn socket_info(&self) -> SocketInfo {
-        self.socket().map(|socket| socket.info()).unwrap_or_default()
+        self.socket().map_or_default(|socket| socket.info())
     }
 
     pub(crate) fn socket(&self) -> Option<&Arc<Control>> {

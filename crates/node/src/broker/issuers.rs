@@ -212,7 +212,7 @@ impl Broker {
                         rule.permission.name().to_owned(),
                         rule.vhost.to_string(),
                         rule.name.to_string(),
-                        rule.key.as_ref().map(ToString::to_string).unwrap_or_default(),
+                        rule.key.as_ref().map_or_default(ToString::to_string),
                     ]
                 });
                 (None, scopes.tags.clone(), rules.collect())

@@ -120,7 +120,6 @@ pub struct StreamPage {
 impl Broker {
     /// Opens a reader. Its start includes every publish that was confirmed before this call.
     #[inline(never)]
-    #[must_use]
     pub fn read_stream(&self, options: ReadOptions) -> BoxFuture<'_, Result<StreamReader, BrokerError>> {
         Box::pin(async move {
             options.check()?;

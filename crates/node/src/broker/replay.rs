@@ -100,7 +100,6 @@ impl Replay {
 impl Broker {
     /// Takes the next step of a replay. It needs the permissions to read the queue and to write to the target.
     #[inline(never)]
-    #[must_use]
     pub fn replay(
         &self,
         id: Option<RequestId>,

@@ -40,7 +40,6 @@ pub struct StreamInfo {
 impl Broker {
     /// Returns the read index, and what a stream or a history holds. Any node serves it.
     #[inline(never)]
-    #[must_use]
     pub fn stream_info<'a>(
         &'a self,
         name: &'a QueueName,

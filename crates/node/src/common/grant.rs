@@ -149,9 +149,7 @@ fn matches(parts: &[String], text: &str) -> bool {
     let [first, inner @ .., last] = parts else {
         return parts.first().is_some_and(|whole| whole == text);
     };
-    let between = text
-        .strip_prefix(first.as_str())
-        .and_then(|rest| rest.strip_suffix(last.as_str()));
+    let between = text.strip_circumfix(first.as_str(), last.as_str());
     let skip = |rest: usize, part: &String| Some(rest + between?[rest..].find(part.as_str())? + part.len());
     between.is_some() && inner.iter().try_fold(0, skip).is_some()
 }

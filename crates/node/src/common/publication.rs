@@ -129,7 +129,7 @@ impl<'a> Encoder<'a> {
             self.contents.len() + messages.len(),
             self.messages_max,
         )?;
-        let exchange = target.exchange().map(ToString::to_string).unwrap_or_default();
+        let exchange = target.exchange().map_or_default(ToString::to_string);
         let is_import = matches!(
             target,
             Target::Import(_) | Target::Replay(_) | Target::Replayed { .. }

@@ -84,7 +84,7 @@ impl Summaries {
                 |id| root.name_of_queue(id).is_none() || root.placement_of_queue_id(id) == placement;
             read.iter_mut()
                 .for_each(|read| read.queues.retain(|id, _| is_here(*id)));
-            placement.map(|it| it.shards.clone()).unwrap_or_default()
+            placement.map_or_default(|it| it.shards.clone())
         });
         let mut summaries = self.by_shard.lock();
         // The last reads of a moved queue's former partitions.

@@ -123,7 +123,7 @@ pub(crate) struct ReplicaReport {
 pub(crate) async fn send_reports(groups: RaftGroups) {
     groups.wait_for_a_placement().await;
     let (own, mut calls) = (groups.node_id(), JoinSet::new());
-    for count in 0.. {
+    for count in 0..=u64::MAX {
         *groups.shards().reports.recent_delay.lock() = groups.root().consensus.recent_delay();
         let report = groups.own_report(count);
         let payload = report.encode();

@@ -84,14 +84,14 @@ impl Refusal {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
-    postcard::to_allocvec(value)
+    postcard::to_vec(value)
         .expect("memory takes all that postcard writes")
         .into()
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, BrokerError> {
     postcard::from_bytes(payload)
-        .map_err(|error| BrokerError::Internal(format!("a node's message is malformed: {error}")))
+        .map_err(|error| BrokerError::Internal(format!("a node's message is malformed: {error:?}")))
 }
 
 /// A response, or a later message of a stream.

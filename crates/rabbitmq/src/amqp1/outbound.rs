@@ -267,8 +267,8 @@ impl Delivery<'_> {
         head.extend_from_slice(&Section::Annotations.descriptor());
         head.push(MAP32);
         put_elements(&mut head, |output| {
-            let is_kept = |entry: &&[Item<'_>]| !added.0.keys().any(|name| entry[0].is_symbol(name));
-            let kept = own.chunks_exact(2).filter(is_kept).flatten();
+            let is_kept = |[key, _]: &&[Item<'_>; 2]| !added.0.keys().any(|name| key.is_symbol(name));
+            let kept = own.as_chunks().0.iter().filter(is_kept).flatten();
             let count = kept.map(|item| item.put(output)).count();
             for (name, value) in &added.0 {
                 put(output, &symbol(name));

@@ -122,10 +122,10 @@ impl<'a> Item<'a> {
             return Ok(Vec::new());
         };
         let items = map.elements()?.collect::<Result<Vec<_>, _>>()?;
-        let entries = items.chunks_exact(2).map(|entry| {
+        let entries = items.as_chunks().0.iter().map(|[key, value]| {
             // No consumer could decode it otherwise.
-            entry[1].value()?;
-            Ok((entry[0].value()?, [entry[1].constructor, entry[1].data].concat()))
+            value.value()?;
+            Ok((key.value()?, [value.constructor, value.data].concat()))
         });
         entries.collect()
     }

@@ -51,7 +51,7 @@ pub fn json_of_browsed(message: &BrowsedMessage) -> String {
             &message.details,
         )
     };
-    message.content.as_ref().map(of_content).unwrap_or_default()
+    message.content.as_ref().map_or_default(of_content)
 }
 
 /// As [`json_of_delivery`], for a message that is read from a stream.

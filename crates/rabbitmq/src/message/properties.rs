@@ -80,8 +80,7 @@ pub fn inbound(
         routing_key,
         dedup_id: label_of(headers, DEDUP_ID)
             .or_else(|| label_of(headers, DEDUPLICATION_HEADER))
-            .map(|id| attempt::dedup_id(id, headers))
-            .unwrap_or_default(),
+            .map_or_default(|id| attempt::dedup_id(id, headers)),
         amqp_properties: encoded.clone(),
         ..Content::default()
     };

@@ -300,7 +300,7 @@ impl Consensus {
     /// As [`with_state`](Self::with_state), for a caller that may hold the lock already. It overtakes a waiting apply, so it is for
     /// rare reads.
     pub fn with_state_nested<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {
-        look(&self.inner.shared.broker.read_recursive())
+        look(&self.inner.shared.broker.read_nested())
     }
 
     /// Reads the content of a message; `bytes` is its expected length. A read error makes the node

@@ -122,7 +122,6 @@ impl Consensus {
 
     /// The last entry in the directory of a replica that does not run.
     #[inline(never)]
-    #[must_use]
     pub fn stored_log_end(config: Config) -> BoxFuture<'static, Result<LogEnd, StartError>> {
         Box::pin(async move {
             let store = open(config.data_dir, config.storage).await?;

@@ -130,11 +130,7 @@ impl PeerService {
                 voter: false,
             }),
             incarnation: self.identity.incarnation.0,
-            cluster_id: self
-                .identity
-                .cluster()
-                .map(|id| id.0.to_vec().into())
-                .unwrap_or_default(),
+            cluster_id: self.identity.cluster().map_or_default(|id| id.0.to_vec().into()),
             initialized,
             seen: seen.ids.into_iter().collect(),
             peers: seen.peers,
@@ -148,8 +144,7 @@ impl PeerService {
                 .alarm
                 .lock()
                 .as_ref()
-                .map(|alarm| alarm.reason.clone())
-                .unwrap_or_default(),
+                .map_or_default(|alarm| alarm.reason.clone()),
             state_index: state.index(),
             state_hash: state.state_hash().to_le_bytes().to_vec().into(),
             clock: Some(self.membership.clocks()),
@@ -201,11 +196,7 @@ impl PeerService {
         let voters: std::collections::BTreeSet<u64> = committed.voter_ids().collect();
         let at = committed.log_id().as_ref();
         Ok(Response::new(wire::JoinInfoResponse {
-            cluster_id: self
-                .identity
-                .cluster()
-                .map(|id| id.0.to_vec().into())
-                .unwrap_or_default(),
+            cluster_id: self.identity.cluster().map_or_default(|id| id.0.to_vec().into()),
             membership_index: at.map_or(0, |id| id.index),
             membership_term: at.map_or(0, |id| id.leader_id.term),
             members: committed

@@ -62,7 +62,7 @@ fn snapshot_up_to(last: EntryId, envelope: wire::Envelope) -> Vec<wire::Snapshot
             node,
             committed: true,
         }),
-        meta: postcard::to_allocvec(&meta).unwrap().into(),
+        meta: postcard::to_vec(&meta).unwrap().into(),
     };
     let end = wire::SnapshotEnd {
         image_bytes: image.len() as u64,

@@ -152,10 +152,7 @@ impl Keys {
             } else {
                 "RABBITMQ_NODE_IP_ADDRESS"
             };
-            let ip = ip
-                .filter(|ip| ip != "auto")
-                .map(|ip| ip + ":")
-                .unwrap_or_default();
+            let ip = ip.filter(|ip| ip != "auto").map_or_default(|ip| ip + ":");
             self.set(
                 "listeners.tcp.default",
                 &(ip + port.as_deref().unwrap_or("5672")),

@@ -138,6 +138,6 @@ impl Variables {
 
 /// Without a pair of quotes around it.
 pub(super) fn unquoted(text: &str) -> &str {
-    let inner = |quote| text.strip_prefix(quote)?.strip_suffix(quote);
+    let inner = |quote| text.strip_circumfix(quote, quote);
     inner('"').or_else(|| inner('\'')).unwrap_or(text)
 }

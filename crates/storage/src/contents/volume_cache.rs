@@ -70,7 +70,7 @@ impl Slot {
     pub(super) fn new(path: PathBuf, engine: Option<Arc<dyn Engine>>) -> Arc<Slot> {
         Arc::new(Slot {
             path,
-            engine: Mutex::new(engine.map(Open::new).unwrap_or_default()),
+            engine: Mutex::new(engine.map_or_default(Open::new)),
             index: Mutex::default(),
             runs: Mutex::default(),
         })

@@ -69,7 +69,7 @@ type Live = BTreeSet<(u64, u32)>;
 
 /// Checks the contents against the facts.
 pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(), String> {
-    let mut certain = facts.adopted.as_deref().map(parse).unwrap_or_default();
+    let mut certain = facts.adopted.as_deref().map_or_default(parse);
     for (place, (number, words)) in facts.ops.iter().enumerate() {
         match WriteOp::parse(words) {
             WriteOp::Put { count } if place < facts.done => drop(certain.insert((*number, count))),
@@ -130,9 +130,9 @@ fn parse(words: &str) -> Live {
 
 /// Submits operations until it is killed, one at a time.
 pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut Rng) {
-    let mut live = facts.adopted.as_deref().map(parse).unwrap_or_default();
+    let mut live = facts.adopted.as_deref().map_or_default(parse);
     let contents_of = &store.contents;
-    for next in facts.next.. {
+    for next in facts.next..=u64::MAX {
         let any = match live.len() as u64 {
             0 => None,
             count if rng.chance(50) => live.iter().nth(rng.within(0..=count - 1) as usize).copied(),

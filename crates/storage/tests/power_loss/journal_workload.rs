@@ -64,7 +64,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
 /// Submits operations until it is killed.
 pub(crate) fn work(store: &Store, next: u64, ledger: &Arc<Ledger>, rng: &mut Rng) {
     let mut waiting = Vec::new();
-    for op in next.. {
+    for op in next..=u64::MAX {
         let bytes = rng.within(24..=60_000);
         ledger.op(Component::Journal, op, &bytes.to_string());
         let body = filled(op, 0, bytes as usize);

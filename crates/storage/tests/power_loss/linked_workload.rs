@@ -76,7 +76,7 @@ pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut
         .adopted
         .as_deref()
         .map_or(0, |words| words.parse().expect("a number"));
-    for number in facts.next.. {
+    for number in facts.next..=u64::MAX {
         // Each order names what is forgotten from then on.
         let covered = store.log.purged().map_or(0, |(index, _)| index);
         let end = store.log.last_index().unwrap_or(covered);

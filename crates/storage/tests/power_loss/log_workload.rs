@@ -232,7 +232,7 @@ impl State {
 /// Checks the log against the facts; what is found is then what is true.
 pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(), String> {
     let found = State::found(&store.log)?;
-    let mut state = facts.adopted.as_deref().map(State::parse).unwrap_or_default();
+    let mut state = facts.adopted.as_deref().map_or_default(State::parse);
     let ops: Vec<(u64, WriteOp)> = facts
         .ops
         .iter()

@@ -78,7 +78,7 @@ fn read(store: &Store, info: &SnapshotInfo) -> Result<u64, String> {
 
 /// Submits operations until it is killed, one at a time.
 pub(crate) fn work(store: &Store, next: u64, ledger: &Arc<Ledger>, rng: &mut Rng) {
-    for op in next.. {
+    for op in next..=u64::MAX {
         let bytes = if rng.chance(20) {
             rng.within(0..=100)
         } else {

@@ -150,7 +150,7 @@ impl Disk {
     /// Whether this call is to fail, and one less of the next ones.
     pub(super) fn strikes(&self, slot: Slot) -> bool {
         let struck = self.numbers[slot as usize]
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| match left {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| match left {
                 0 => None,
                 ALWAYS => Some(ALWAYS),
                 left => Some(left - 1),

@@ -23,6 +23,8 @@ mod world;
 
 pub(crate) use world::{drawn_bytes, is_simulated, set_clocks};
 
+use std::ffi::VaList;
+
 use libc::{
     c_char, c_int, c_long, c_uint, c_void, clockid_t, iovec, mode_t, off64_t, size_t, ssize_t, timespec,
 };
@@ -368,22 +370,29 @@ fn total_bytes(vectors: *const iovec, count: c_int) -> u64 {
     vectors.iter().map(|vector| vector.iov_len as u64).sum()
 }
 
+/// The variadic argument of `open`, which only a call that can create a file has.
+fn mode_argument(flags: c_int, mut rest: VaList<'_>) -> mode_t {
+    if flags & libc::O_CREAT == 0 && flags & libc::O_TMPFILE != libc::O_TMPFILE {
+        return 0;
+    }
+    // SAFETY: with these flags, the caller of open promises a mode.
+    unsafe { rest.next_arg() }
+}
+
 fn fail(errno: c_int) -> c_int {
     sys::set_errno(errno);
     -1
 }
 
 // ---------------------------------------------------------------------------
-// The symbols. Each has the signature of glibc's function, except that `mode`
-// of `open` is an ordinary parameter there: on the 64-bit targets of Linux a
-// variadic integer arrives in the same register.
+// The symbols. Each has the signature of glibc's function.
 
 macro_rules! symbols {
-    ($($(#[$attribute:meta])* fn $name:ident($($parameter:ident: $type:ty),* $(,)?) -> $result:ty $body:block)*) => {$(
+    ($($(#[$attribute:meta])* fn $name:ident($($parameters:tt)*) -> $result:ty $body:block)*) => {$(
         $(#[$attribute])*
         // SAFETY: the name and the signature are those of glibc's function, whose contract is kept.
         #[unsafe(no_mangle)]
-        unsafe extern "C" fn $name($($parameter: $type),*) -> $result $body
+        unsafe extern "C" fn $name($($parameters)*) -> $result $body
     )*};
 }
 
@@ -476,20 +485,20 @@ symbols! {
         sync_all_through(|| sys::call1(libc::SYS_syncfs, fd))
     }
 
-    fn open(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        open_through(libc::AT_FDCWD, path, flags, mode)
+    fn open(path: *const c_char, flags: c_int, rest: ...) -> c_int {
+        open_through(libc::AT_FDCWD, path, flags, mode_argument(flags, rest))
     }
 
-    fn open64(path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        open_through(libc::AT_FDCWD, path, flags, mode)
+    fn open64(path: *const c_char, flags: c_int, rest: ...) -> c_int {
+        open_through(libc::AT_FDCWD, path, flags, mode_argument(flags, rest))
     }
 
-    fn openat(folder: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        open_through(folder, path, flags, mode)
+    fn openat(folder: c_int, path: *const c_char, flags: c_int, rest: ...) -> c_int {
+        open_through(folder, path, flags, mode_argument(flags, rest))
     }
 
-    fn openat64(folder: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        open_through(folder, path, flags, mode)
+    fn openat64(folder: c_int, path: *const c_char, flags: c_int, rest: ...) -> c_int {
+        open_through(folder, path, flags, mode_argument(flags, rest))
     }
 
     fn creat(path: *const c_char, mode: mode_t) -> c_int {

@@ -146,7 +146,7 @@ impl<C: NodeControl> Steps<'_, C> {
 }
 
 async fn publish(client: &Client, queue: &str, round: usize, confirmed: &Confirmed) {
-    for number in 0_u64.. {
+    for number in 0..=u64::MAX {
         let body = format!("{queue} {round} {number}");
         let message = Message::new(body.clone()).group(body.clone());
         if let Ok(published) = client.publish(queue, message).await {

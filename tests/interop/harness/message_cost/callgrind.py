@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ..process import call
 
-ALLOCATION = re.compile(r"mi_(malloc|zalloc|realloc)(_aligned)?")
+ALLOCATION = re.compile(r"mi_w?(malloc|zalloc|realloc)(_aligned|_small)?")
 COPY = re.compile(r"copied_(\d+)")
 # Enough to get from a counted function through the standard library to its user.
 CALLERS_MAX = 8

@@ -21,9 +21,6 @@ LOAD = ["--publishers=4", "--consumers=4", "--window=64", "--prefetch=64", f"--s
 LOAD_TIMEOUT_S = 300
 
 SETTINGS = {
-    # Without them the server executes itself again, and so leaves valgrind. It would set the same values.
-    "MIMALLOC_PURGE_DELAY": "100",
-    "MIMALLOC_PAGE_MAX_RECLAIM": "2",
     # The default depends on the machine.
     "QUORATE_THREADS": "1",
     # With the default times, a node as slow as this one could lose its role, and the share of heartbeats

@@ -195,7 +195,8 @@ impl Random {
 
     fn command(&mut self) -> Command {
         let (q, x) = (self.pick(&QUEUES), exchange(self.pick(&EXCHANGES)));
-        let placement = Some(name(self.placement())).filter(|_| self.pick(&[true, false]));
+        let placement = name(self.placement());
+        let placement = self.pick(&[true, false]).then_some(placement);
         match self.0.random_range(0..40) {
             0..=6 => declare(
                 q,

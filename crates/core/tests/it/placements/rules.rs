@@ -30,10 +30,7 @@ impl Log {
 
     fn declare_both(&mut self, name: &str, placement: Option<&str>) -> [&str; 2] {
         self.declare(name, placement.map_or(patch!(), |it| placed(it, patch!())));
-        self.run(declare_exchange(
-            name,
-            placement.map(placed_exchange).unwrap_or_default(),
-        ));
+        self.run(declare_exchange(name, placement.map_or_default(placed_exchange)));
         self.placements_of(name)
     }
 

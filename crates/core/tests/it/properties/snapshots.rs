@@ -163,7 +163,7 @@ fn another_process_comes_to_the_same_bytes() {
         .spawn()
         .unwrap();
     let mut input = other.stdin.take().unwrap();
-    input.write_all(&postcard::to_allocvec(&logs).unwrap()).unwrap();
+    input.write_all(&postcard::to_vec(&logs).unwrap()).unwrap();
     drop(input);
     let output = other.wait_with_output().unwrap();
     assert!(

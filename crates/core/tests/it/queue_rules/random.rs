@@ -201,7 +201,7 @@ impl Random {
         let (target, key) = (exchange(self.name()), self.name().to_owned());
         SettingsPatch {
             deliveries_max: Some(self.pick(&[0, 2])),
-            dead_letter_exchange: Some(Some(target).filter(|_| !self.rarely())),
+            dead_letter_exchange: Some((!self.rarely()).then_some(target)),
             dead_letter_routing_key: Some(self.pick(&[None, Some(key)])),
             dead_letter_history: Some(!self.rarely()),
             discard_dead_letters: Some(!self.rarely()),

@@ -343,7 +343,7 @@ fn subject(token: &Jwt<'_>, name: &IssuerName, issuer: &Issuer) -> Result<Princi
 
 /// The name in the token, from the part of a [`subject`]'s name after the colon.
 pub(super) fn unquoted_subject(name: &str) -> &str {
-    let inner = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    let inner = name.strip_circumfix('"', '"');
     inner.unwrap_or(name)
 }
 

@@ -57,7 +57,6 @@ impl AuditSink for AuditFile {
         }
         Self::open(&self.path.with_file_name(name))
             .inspect_err(|error| tracing::warn!(%error, shard, "the audit log of a shard cannot be opened"))
-            .map(|file| Audit::to(Arc::new(file)))
-            .unwrap_or_default()
+            .map_or_default(|file| Audit::to(Arc::new(file)))
     }
 }

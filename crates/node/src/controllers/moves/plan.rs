@@ -150,7 +150,7 @@ pub(crate) fn target_shards(state: &StateMachine, plan: &MovePlan) -> Vec<ShardI
         .to
         .as_ref()
         .and_then(|name| state.placements().by_name.get(name));
-    to.map(|it| it.shards.clone()).unwrap_or_default()
+    to.map_or_default(|it| it.shards.clone())
 }
 
 /// What clients and operators can notice after a move.

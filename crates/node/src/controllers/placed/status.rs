@@ -186,7 +186,7 @@ impl PlacementController {
             let report = self.groups.report_of(*node);
             let own = report.as_ref().and_then(|report| report.replicas.get(&shard));
             let member = members.iter().find(|member| member.node_id == *node);
-            let node_name = member.map(|member| member.name.clone()).unwrap_or_default();
+            let node_name = member.map_or_default(|member| member.name.clone());
             if let Some(found) = own.and_then(|own| own.diverged.clone()) {
                 diverged = Some((node_name.clone(), found));
             }

@@ -517,11 +517,7 @@ impl Replicas {
     fn names(&self) -> Result<Vec<String>, StartError> {
         #[cfg(feature = "simulation")]
         if !self.has_resources {
-            return Ok(self
-                .simulated
-                .as_ref()
-                .map(|disks| disks.names())
-                .unwrap_or_default());
+            return Ok(self.simulated.as_ref().map_or_default(|disks| disks.names()));
         }
         Ok(self.disk.names().map_err(OpenError::from)?)
     }

@@ -47,11 +47,9 @@ pub(super) async fn run(replica: Member) {
             }
         });
         if has_limits.1 {
-            let mut led = node.groups().look_at_placements(|all| {
-                all.of_shard(shard)
-                    .map(|it| it.shards.clone())
-                    .unwrap_or_default()
-            });
+            let mut led = node
+                .groups()
+                .look_at_placements(|all| all.of_shard(shard).map_or_default(|it| it.shards.clone()));
             led.retain(|shard| node.groups().leader_of(*shard).is_some());
             if led.first() == Some(&shard) {
                 // The links that it opens must outlive this replica's thread.

@@ -47,12 +47,7 @@ pub(crate) fn awaited_shard(groups: &RaftGroups, schedule: &Schedule) -> Option<
 
 /// The id of the occurrence that a schedule is due for. A restored cluster has other ones, because its revisions repeat.
 pub(super) fn occurrence_id(groups: &RaftGroups, schedule: &Schedule) -> RequestId {
-    let cluster = groups
-        .root()
-        .consensus
-        .cluster_id()
-        .map(|id| id.0)
-        .unwrap_or_default();
+    let cluster = groups.root().consensus.cluster_id().map_or_default(|id| id.0);
     let hash = digest::digest(
         &digest::SHA256,
         &[&cluster, schedule.name.stored().as_bytes()].concat(),

@@ -94,7 +94,7 @@ impl SiteController {
                 Zone::Named(name) => ("zone", name.to_string()),
                 Zone::Unnamed(node) => {
                     let member = members.iter().find(|it| it.node_id == node);
-                    ("node", member.map(|it| it.name.clone()).unwrap_or_default())
+                    ("node", member.map_or_default(|it| it.name.clone()))
                 }
             };
             ZoneRisk {

@@ -232,7 +232,7 @@ impl Pipeline {
     }
 
     fn with_turns<T: Default>(&self, change: impl FnOnce(&mut Turns) -> T) -> T {
-        self.turns.lock().as_mut().map(change).unwrap_or_default()
+        self.turns.lock().as_mut().map_or_default(change)
     }
 
     /// Sends one batch after another.

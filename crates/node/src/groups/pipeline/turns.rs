@@ -157,11 +157,7 @@ impl Turns {
 
     /// Removes the waiting commands of a source that is in a batch or is held.
     pub(super) fn take(&mut self, source: Source) -> VecDeque<Item> {
-        self.queues
-            .get_mut(&source)
-            .map(std::mem::take)
-            .unwrap_or_default()
-            .items
+        self.queues.get_mut(&source).map_or_default(std::mem::take).items
     }
 
     /// Ends the hold of a source. These commands go before its others.

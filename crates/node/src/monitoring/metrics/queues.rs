@@ -52,10 +52,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
         if queue.settings.is_stream() {
             readers(broker, &queue, families);
         }
-        let counts = queues
-            .remove(&queue.id)
-            .map(|(_, counts)| counts)
-            .unwrap_or_default();
+        let counts = queues.remove(&queue.id).map_or_default(|(_, counts)| counts);
         flow(&queue_labels(&queue.name), &counts, families);
         if !flagged.contains(&queue.name) && needs_no_consumer(&queue, &counts) {
             families.count(metric::QUEUE_NEEDS_NO_CONSUMER, &queue_labels(&queue.name), 1);

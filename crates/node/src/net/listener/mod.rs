@@ -234,7 +234,6 @@ impl Listener {
 
     /// Gives each client a task, until `shutdown` resolves and they have ended.
     #[inline(never)]
-    #[must_use]
     pub(crate) fn serve(
         mut self,
         sockets: Arc<Sockets>,

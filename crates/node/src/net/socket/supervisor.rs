@@ -121,7 +121,7 @@ impl Sockets {
     /// When the certificates of those listeners expire. Empty without TLS.
     #[must_use]
     pub fn certificate_expiries(&self) -> Vec<Expiry> {
-        self.tls.get().map(Tls::expiries).unwrap_or_default()
+        self.tls.get().map_or_default(Tls::expiries)
     }
 
     /// Never returns.

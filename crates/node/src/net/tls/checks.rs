@@ -44,7 +44,7 @@ pub(super) fn of_client_ports(chain: &[CertificateDer<'_>], previous: Option<&Ce
         Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => Ok(()),
         result => result.map_err(|error| quorate_tls::explain(&error)),
     };
-    let names = previous.map(x509::dns_names).unwrap_or_default();
+    let names = previous.map_or_default(x509::dns_names);
     let is_kept =
         |name: &String| x509::has_name(&chain[0], name) || x509::dns_names(&chain[0]).contains(name);
     let name = (names.is_empty() || names.iter().any(is_kept)).then_some(());

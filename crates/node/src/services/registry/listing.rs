@@ -178,11 +178,7 @@ impl Entry {
             session: *self.session.lock(),
             sessions: self.sessions().unwrap_or_default(),
             availability: self.availability.borrow().clone(),
-            socket: self
-                .login
-                .socket()
-                .map(|socket| socket.info())
-                .unwrap_or_default(),
+            socket: self.login.socket().map_or_default(|socket| socket.info()),
             bytes_per_second: self.traffic.lock().rates(Instant::now(), self.bytes()),
             handshake: self.handshake.get().cloned().unwrap_or_default(),
             channel_details: Vec::new(),

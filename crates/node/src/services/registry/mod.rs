@@ -324,11 +324,7 @@ impl Entry {
 
     /// The bytes that its socket has received and sent.
     pub(crate) fn bytes(&self) -> [u64; 2] {
-        let socket = self
-            .login
-            .socket()
-            .map(|socket| socket.info())
-            .unwrap_or_default();
+        let socket = self.login.socket().map_or_default(|socket| socket.info());
         [socket.received_bytes as u64, socket.sent_bytes as u64]
     }
 

@@ -207,7 +207,7 @@ pub(super) async fn read(requester: &Requester, notices: Vec<Notice>) -> Result<
                 }),
         });
     }
-    let _held = (Some(charge).filter(|_| !events.is_empty()), None);
+    let _held = ((!events.is_empty()).then_some(charge), None);
     Ok(Chunk {
         events,
         time: None,

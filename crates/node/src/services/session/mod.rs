@@ -313,7 +313,7 @@ impl Session {
             .read_root_if_placed(|state| locate(state, &asked.queue));
         let (shards, arrival) = located.unwrap_or_else(|| (vec![ShardId::ROOT], None));
         let (id, first, after) = (asked.consumer, shards[0], arrival.as_ref().map(|it| it.index));
-        let mut passed = self.consumers.remove(&id).map(|it| it.passed).unwrap_or_default();
+        let mut passed = self.consumers.remove(&id).map_or_default(|it| it.passed);
         passed.follow(arrival);
         let consumer = Consumer {
             prefetch: watch::Sender::new(asked.credit),

@@ -39,8 +39,7 @@ pub(super) fn request(
                 key: user.key.0.to_vec().into(),
                 token_digest: user.token.map(|digest| digest.0.to_vec().into()),
                 password_digest: user.password.map(|digest| digest.0.to_vec().into()),
-                grant: (user.grant.as_ref())
-                    .map(|grant| postcard::to_allocvec(grant).expect("it encodes").into()),
+                grant: (user.grant.as_ref()).map(|grant| postcard::to_vec(grant).expect("it encodes").into()),
             }),
     };
     ForwardRequest {

@@ -1,3 +1,5 @@
+#![allow(clippy::single_range_in_vec_init)] // gaps are lists of ranges
+
 use std::path::Path;
 
 use proptest::prelude::*;

@@ -149,7 +149,7 @@ impl Api {
             Some((head.split(' ').nth(1)?.parse().ok()?, body))
         };
         parse().ok_or_else(|| {
-            let cause = read.err().map(|error| format!(": {error}")).unwrap_or_default();
+            let cause = read.err().map_or_default(|error| format!(": {error}"));
             Failure::Unknown(format!(
                 "the node gave no complete answer, so the outcome is unknown{cause}"
             ))

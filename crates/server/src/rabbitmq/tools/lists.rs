@@ -61,9 +61,7 @@ pub(super) fn run(arguments: &Arguments, mut fields: Fields, api: impl Fn() -> R
     }
     if !arguments.quiet && !arguments.silent {
         let vhost = fields["vhost"].as_str().filter(|_| path.contains(":vhost"));
-        let vhost = vhost
-            .map(|vhost| format!(" for vhost {vhost}"))
-            .unwrap_or_default();
+        let vhost = vhost.map_or_default(|vhost| format!(" for vhost {vhost}"));
         println!("Listing {}{vhost} ...", name.replace('_', " "));
     }
     if !arguments.no_table_headers && !arguments.silent && !items.is_empty() {

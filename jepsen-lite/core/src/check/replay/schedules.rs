@@ -225,7 +225,7 @@ impl<'a> Schedule<'a> {
         if *every_ms > 0 {
             return Some(*every_ms);
         }
-        let step = cron.strip_prefix("*/")?.strip_suffix(" * * * * *")?;
+        let step = cron.strip_circumfix("*/", " * * * * *")?;
         let seconds: u64 = step.parse().ok()?;
         60_u64.is_multiple_of(seconds).then_some(seconds * 1_000)
     }

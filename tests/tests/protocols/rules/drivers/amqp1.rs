@@ -40,7 +40,7 @@ impl Amqp1 {
                 return match state {
                     Some(DeliveryState::Accepted(_)) => Ok(()),
                     Some(DeliveryState::Rejected(rejected)) => {
-                        bail!(rejected.error.map(Refusal::from).unwrap_or_default())
+                        bail!(rejected.error.map_or_default(Refusal::from))
                     }
                     other => bail!("the outcome is {other:?}"),
                 };

@@ -101,7 +101,7 @@ fn random_moves_carry_messages_counters_and_dedup_ids_exactly_once() {
         let mut cluster = Cluster::new().with_two_partitions();
         let settings =
             patch!(dedup_count_max: DEDUP_IDS_MAX, keep_acked: Millis(300_000), keep_bytes: 1 << 20);
-        let missing_target = Some(Some(queue("missing"))).filter(|_| seed % 2 == 0);
+        let missing_target = (seed % 2 == 0).then(|| Some(queue("missing")));
         cluster.root().declare(
             "jobs",
             SettingsPatch {

@@ -27,7 +27,7 @@ impl Model {
         for (message, bytes) in coming {
             let (id, size) = (
                 dedup_id(message),
-                Some(u64::from(bytes)).filter(|_| !message.is_cancel()),
+                (!message.is_cancel()).then_some(u64::from(bytes)),
             );
             entering.extend(size);
             if id.is_empty() {
