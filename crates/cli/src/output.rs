@@ -124,13 +124,15 @@ pub(crate) fn written(result: io::Result<()>) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn a_reader_that_hangs_up_is_no_error() {
         let broken = written(Err(io::ErrorKind::BrokenPipe.into()));
-        assert!(matches!(broken, Err(Failure::OutputClosed)));
+        assert_matches!(broken, Err(Failure::OutputClosed));
         let full = written(Err(io::ErrorKind::StorageFull.into()));
-        assert!(matches!(full, Err(Failure::Io { .. })));
+        assert_matches!(full, Err(Failure::Io { .. }));
     }
 }

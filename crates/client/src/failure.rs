@@ -174,6 +174,8 @@ pub(crate) fn describe(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -187,7 +189,7 @@ mod tests {
     #[test]
     fn a_frame_that_is_too_large_is_refused() {
         let failure = Failure::from_status(&Status::out_of_range("too large"));
-        assert!(matches!(failure, Failure::Final(refusal) if refusal.reason == Reason::InvalidArgument));
+        assert_matches!(failure, Failure::Final(refusal) if refusal.reason == Reason::InvalidArgument);
     }
 
     #[test]
@@ -213,8 +215,8 @@ mod tests {
                 ..Default::default()
             })
         };
-        assert!(matches!(refused().after_attempt(false), Failure::Final(_)));
-        assert!(matches!(refused().after_attempt(true), Failure::Forgotten(_)));
+        assert_matches!(refused().after_attempt(false), Failure::Final(_));
+        assert_matches!(refused().after_attempt(true), Failure::Forgotten(_));
     }
 
     #[test]

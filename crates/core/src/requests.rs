@@ -324,6 +324,8 @@ fn check(id: RequestId) -> Result<(), Rejection> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn id(client: u64, sequence: u64, oldest_unanswered: u64) -> RequestId {
@@ -361,10 +363,10 @@ mod tests {
         for sequence in 1..=max {
             assert_eq!(ask(&mut requests, id(7, sequence, 1)), Ok("new"));
         }
-        assert!(matches!(
+        assert_matches!(
             ask(&mut requests, id(7, max + 1, 1)),
             Err(Rejection::LimitExceeded(_))
-        ));
+        );
         // What it asked before is still known, and others are not concerned.
         assert_eq!(ask(&mut requests, id(7, 1, 1)), Ok("repeated"));
         assert_eq!(ask(&mut requests, id(8, 1, 1)), Ok("new"));

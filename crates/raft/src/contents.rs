@@ -302,6 +302,7 @@ fn damaged(id: MessageId, problem: &impl ToString) -> ContentError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::ops::RangeInclusive;
 
     use quorate_core::ids::Timestamp;
@@ -379,10 +380,10 @@ mod tests {
         log.flush().unwrap();
         let missed = consume(&reader, 1..=ENTRIES).await;
         assert!(matches!(missed.last(), Some(..10)), "{missed:?}");
-        assert!(matches!(
+        assert_matches!(
             reader.content(first_of(0), BYTES).await,
             Err(ContentError::Gone(_))
-        ));
+        );
     }
 
     #[tokio::test]

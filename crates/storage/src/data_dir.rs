@@ -216,6 +216,8 @@ fn read_identity(path: &Path) -> Result<(u64, LogEngine, u32), OpenError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -265,28 +267,28 @@ mod tests {
             );
         }
         fs::write(&path, &text[..text.len() / 2]).unwrap();
-        assert!(matches!(read_identity(&path), Err(OpenError::Damaged { .. })));
+        assert_matches!(read_identity(&path), Err(OpenError::Damaged { .. }));
         fs::write(&path, identity_text(8, 77, None)).unwrap();
-        assert!(matches!(
+        assert_matches!(
             read_identity(&path),
             Err(OpenError::NewerFormat {
                 found: 8,
                 known: 7,
                 ..
             })
-        ));
+        );
         fs::write(&path, identity_text(2, 77, None)).unwrap();
-        assert!(matches!(
+        assert_matches!(
             read_identity(&path),
             Err(OpenError::OlderFormat {
                 found: 2,
                 known: 5,
                 ..
             })
-        ));
+        );
         for (format, engine) in [(0, None), (6, None), (6, Some("paper"))] {
             fs::write(&path, identity_text(format, 77, engine)).unwrap();
-            assert!(matches!(read_identity(&path), Err(OpenError::Damaged { .. })));
+            assert_matches!(read_identity(&path), Err(OpenError::Damaged { .. }));
         }
     }
 }

@@ -106,6 +106,8 @@ fn decode(slot: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -120,7 +122,7 @@ mod tests {
         flush_marker.file.write_all_at(b"torn", 10).unwrap();
         assert_eq!(MarkerFile::read(&path).unwrap(), 7);
         flush_marker.file.write_all_at(b"torn", SLOT_STRIDE + 10).unwrap();
-        assert!(matches!(MarkerFile::read(&path), Err(OpenError::Damaged { .. })));
+        assert_matches!(MarkerFile::read(&path), Err(OpenError::Damaged { .. }));
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! If no container engine responds, the test prints a prominent notice and checks nothing. All steps share one
 //! cluster, because containers are slow to start and stop.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -181,10 +182,7 @@ async fn steps(cluster: &mut Containers) -> Result<()> {
 
     step("what cannot be done is said");
     let (done, _) = cluster.inflict(&Fault::DiskFull, &[0], 0).await?;
-    assert!(
-        matches!(&done, Done::Skipped(why) if why.contains("disk-full")),
-        "{done:?}"
-    );
+    assert_matches!(&done, Done::Skipped(why) if why.contains("disk-full"));
 
     step("everything at once, and healed");
     inflict(cluster, &Fault::Pause, &[0]).await?;

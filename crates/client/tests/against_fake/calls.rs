@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
@@ -150,7 +151,7 @@ async fn a_timeout_is_unknown_if_it_was_sent_and_unreachable_if_not() {
         .await
         .unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
-    assert!(matches!(not_sent.connect().await, Err(Error::Unreachable { .. })));
+    assert_matches!(not_sent.connect().await, Err(Error::Unreachable { .. }));
 }
 
 #[tokio::test]
@@ -286,10 +287,7 @@ async fn each_lease_has_its_own_result() {
         results[1].as_ref().unwrap_err().reason(),
         Some(Reason::StaleLease)
     );
-    assert!(matches!(
-        client.ack(Vec::<String>::new()).await,
-        Err(Error::Invalid(_))
-    ));
+    assert_matches!(client.ack(Vec::<String>::new()).await, Err(Error::Invalid(_)));
 }
 
 #[tokio::test]
@@ -327,19 +325,13 @@ async fn queues_are_listed_over_pages() {
 async fn what_no_broker_would_take_is_not_sent() {
     let node = Node::start(&Replicated::default()).await.node;
     let client = client(&[&node.address]);
-    assert!(matches!(
-        client.publish_all("jobs", []).await,
-        Err(Error::Invalid(_))
-    ));
+    assert_matches!(client.publish_all("jobs", []).await, Err(Error::Invalid(_)));
     let large = Message::new(vec![0; (16 << 20) + 1]);
-    assert!(matches!(
-        client.publish("jobs", large).await,
-        Err(Error::Invalid(_))
-    ));
-    assert!(matches!(
+    assert_matches!(client.publish("jobs", large).await, Err(Error::Invalid(_)));
+    assert_matches!(
         client.consume("jobs").prefetch(0).open().await,
         Err(Error::Invalid(_))
-    ));
+    );
     assert!(node.seen().is_empty());
 }
 
@@ -360,7 +352,7 @@ async fn a_snapshot_is_asked_of_one_node() {
         .status_all()
         .await;
     assert_eq!(statuses[0].1.as_ref().unwrap().role, "follower");
-    assert!(matches!(statuses[1].1, Err(Error::Unreachable { .. })));
+    assert_matches!(statuses[1].1, Err(Error::Unreachable { .. }));
 }
 
 #[tokio::test]

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::Duration;
 
 use quorate_client::{Consumer, Error, Reason};
@@ -277,7 +278,7 @@ async fn a_missing_queue_is_told_when_opening() {
     let mut a = Node::start(&Replicated::default()).await;
     let opening = tokio::spawn(client(&[&a.node.address]).consume("jobs").open());
     let mut stream = a.consume_streams.recv().await.unwrap();
-    assert!(matches!(stream.request().await, Request::Open(_)));
+    assert_matches!(stream.request().await, Request::Open(_));
     stream
         .answer(Response::Ended(detail(v1::Reason::QueueNotFound)))
         .await;
@@ -302,7 +303,7 @@ async fn no_leader_for_too_long_ends_the_consumer() {
     stream.break_off().await;
     let error = consumer.next().await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
-    assert!(matches!(ack.await, Err(Error::Unknown { action: "settle", .. })));
+    assert_matches!(ack.await, Err(Error::Unknown { action: "settle", .. }));
 }
 
 #[tokio::test]
@@ -321,10 +322,7 @@ async fn credit_can_be_changed_and_lasts() {
     assert_eq!(stream.open(true).await.credit, 1);
     let paused = Request::Credit(v1::ConsumeCredit { credit: 0 });
     assert_eq!(stream.request().await, paused);
-    assert!(matches!(
-        consumer.set_credit(65_536).await,
-        Err(Error::Invalid(_))
-    ));
+    assert_matches!(consumer.set_credit(65_536).await, Err(Error::Invalid(_)));
 }
 
 #[tokio::test]

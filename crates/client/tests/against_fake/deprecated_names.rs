@@ -1,6 +1,8 @@
 //! Code that uses the released names of renamed types still compiles.
 #![allow(deprecated, clippy::enum_glob_use)]
 
+use std::assert_matches;
+
 use quorate_client::{Commit, Delivery, Held, Operated, Settling, Sought, Traced};
 
 #[test]
@@ -10,14 +12,14 @@ fn variants_are_built_matched_and_imported() {
     use quorate_client::Traced::Header;
 
     let sought: Sought = Node("a:7400".to_owned());
-    assert!(matches!(sought, Sought::Node(_)));
+    assert_matches!(sought, Sought::Node(_));
     assert_ne!(Leader, Sought::Any);
 
     let held: Held<'_> = Token("token".to_owned());
-    assert!(matches!(held, Held::Token(_)));
+    assert_matches!(held, Held::Token(_));
 
     let (name, value) = ("name".to_owned(), "value".to_owned());
-    assert!(matches!(Header { name, value }, Traced::Header { .. }));
+    assert_matches!(Header { name, value }, Traced::Header { .. });
     assert_eq!(Traced::from("5-0"), Traced::MessageId("5-0".to_owned()));
 }
 

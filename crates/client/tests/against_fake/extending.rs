@@ -1,5 +1,6 @@
 //! Lease expiry in a consumer's buffer, and automatic extension.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use quorate_client::{Client, Consumer, Error};
@@ -78,7 +79,7 @@ async fn a_delivery_that_ran_out_while_it_waited_is_released_and_skipped() {
     assert_eq!(fence(&mut consumer).await, 3);
     let settle = stream.settle().await;
     assert_eq!(settle.settlements[0].token, "t2");
-    assert!(matches!(settle.settlements[0].verdict, Some(Verdict::Release(_))));
+    assert_matches!(settle.settlements[0].verdict, Some(Verdict::Release(_)));
     // The refusal does not reach the user.
     stream.extended(&settle, &[None]).await;
     stream.lease(&[(4, HOUR_MS)]).await;
@@ -138,7 +139,7 @@ async fn an_extension_is_repeated_after_an_outage_longer_than_the_lease_and_the_
     stream.break_off().await;
     // The outage lasts until a settlement has timed out.
     let error = one.ack().await.unwrap_err();
-    assert!(matches!(error, Error::Unreachable { .. } | Error::Unknown { .. }));
+    assert_matches!(error, Error::Unreachable { .. } | Error::Unknown { .. });
     a.node.lead(2);
     let mut stream = a.consume_streams.recv().await.unwrap();
     stream.open(true).await;

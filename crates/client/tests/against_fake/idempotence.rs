@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -71,8 +72,8 @@ async fn the_ack_comes_after_the_commit_and_again_after_a_repeat() {
     let again = process(&mut store, &mut handler, lease(&client).await).await;
     assert_eq!(again.unwrap(), Applied::Before);
     assert_eq!((runs, store.settled_at_commit), (1, vec![0]));
-    assert!(matches!(verdict(&node, 0), Verdict::Ack(_)));
-    assert!(matches!(verdict(&node, 1), Verdict::Ack(_)));
+    assert_matches!(verdict(&node, 0), Verdict::Ack(_));
+    assert_matches!(verdict(&node, 1), Verdict::Ack(_));
 }
 
 #[tokio::test]
@@ -83,7 +84,7 @@ async fn a_handler_that_fails_makes_a_nack_with_its_reason() {
     let mut store = Memory::default();
     let applied = process(&mut store, &mut handler, delivery).await.unwrap();
     assert_eq!(applied, Applied::Failed("no such account".to_owned()));
-    assert!(matches!(verdict(&node, 0), Verdict::Nack(nack) if nack.reason == "no such account"));
+    assert_matches!(verdict(&node, 0), Verdict::Nack(nack) if nack.reason == "no such account");
     assert!(store.ids.is_empty());
 }
 
@@ -104,8 +105,8 @@ async fn a_store_that_fails_gives_the_message_back_and_ends_the_worker() {
         settle.settlements[0].verdict.clone().unwrap()
     };
     let (ended, verdict) = tokio::join!(run(&mut consumer, &mut store, &mut handler), broker);
-    assert!(matches!(ended, Err(RunError::Store(OutOfMemory))), "{ended:?}");
-    assert!(matches!(verdict, Verdict::Release(_)));
+    assert_matches!(ended, Err(RunError::Store(OutOfMemory)));
+    assert_matches!(verdict, Verdict::Release(_));
 }
 
 #[tokio::test]

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::Duration;
 
 use quorate_client::{Error, Message, Reason, Target, Transaction, TransactionPart, Verdict};
@@ -55,10 +56,7 @@ async fn acks_and_publishes_go_as_one() {
     assert_eq!(requests.len(), 1);
     let request = &requests[0];
     assert_eq!(request.settlements[0].token, "t1");
-    assert!(matches!(
-        request.settlements[0].verdict,
-        Some(WireVerdict::Ack(_))
-    ));
+    assert_matches!(request.settlements[0].verdict, Some(WireVerdict::Ack(_)));
     assert_eq!(request.publishes[0].queue, "next");
     assert!(request.publishes[1].mandatory && request.publishes[1].exchange == "progress");
     assert_eq!(delivery.fence(), 1, "a settled delivery still tells what it was");
@@ -172,7 +170,7 @@ async fn what_no_broker_would_commit_is_not_sent() {
             .publish("jobs", vec![0; 9 << 20]),
     ];
     for transaction in faults {
-        assert!(matches!(transaction.commit().await, Err(Error::Invalid(_))));
+        assert_matches!(transaction.commit().await, Err(Error::Invalid(_)));
     }
     assert!(node.heard::<v1::TransactRequest>().is_empty());
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_methods)] // reads samples
 
+use std::assert_matches;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -343,7 +344,7 @@ fn a_content_is_found_by_its_number_and_not_copied() {
 #[test]
 fn a_publish_without_its_contents_is_no_batch() {
     let encoded = batch::encode(V1, Timestamp(1), &requests(), &contents()[..2]);
-    assert!(matches!(Batch::decode(encoded), Err(BatchError::Malformed(_))));
+    assert_matches!(Batch::decode(encoded), Err(BatchError::Malformed(_)));
 }
 
 #[test]
@@ -364,10 +365,7 @@ fn a_name_is_checked_where_it_is_decoded() {
     let mut broken = encoded.to_vec();
     let place = encoded.windows(3).position(|bytes| bytes == b"xyz").unwrap();
     broken[place] = b'\n';
-    assert!(matches!(
-        Batch::decode(broken.into()),
-        Err(BatchError::Malformed(_))
-    ));
+    assert_matches!(Batch::decode(broken.into()), Err(BatchError::Malformed(_)));
 }
 
 #[test]
@@ -705,10 +703,7 @@ fn limits_and_schedules_need_version_3() {
         let mut entry = batch::encode(V2, Timestamp(1), &[Request { id: None, command }], &contents).to_vec();
         assert_eq!(entry[0], V3.0);
         entry[0] = V2.0;
-        assert!(matches!(
-            Batch::decode(entry.into()),
-            Err(BatchError::Malformed(_))
-        ));
+        assert_matches!(Batch::decode(entry.into()), Err(BatchError::Malformed(_)));
     }
 }
 
@@ -1655,10 +1650,7 @@ fn link_credit_and_annotations_need_version_6() {
         let written = batch::encode(V5, Timestamp(1), &requests, &[]);
         assert_eq!(Batch::decode(written.clone()).unwrap().requests, requests);
         let as_version_5 = [&[V5.0], &written[1..]].concat();
-        assert!(matches!(
-            Batch::decode(as_version_5.into()),
-            Err(BatchError::Malformed(_))
-        ));
+        assert_matches!(Batch::decode(as_version_5.into()), Err(BatchError::Malformed(_)));
     }
     let reply = Reply::LinkCredit {
         unreported: 2,
@@ -1776,10 +1768,7 @@ fn an_upgrade_to_an_unknown_version_is_refused_by_its_first_byte() {
 
     let mut mislabelled = entry.to_vec();
     mislabelled[0] = MachineVersion::NEWEST.0;
-    assert!(matches!(
-        Batch::decode(mislabelled.into()),
-        Err(BatchError::Malformed(_))
-    ));
+    assert_matches!(Batch::decode(mislabelled.into()), Err(BatchError::Malformed(_)));
 }
 
 fn upgrade(to: MachineVersion) -> Request {
@@ -1816,23 +1805,20 @@ fn a_snapshot_that_cannot_be_restored_says_why() {
     let bytes = write(&StateMachine::new());
     let restore = |bytes: &[u8]| StateMachine::restore([Ok::<_, std::io::Error>(bytes.to_vec())].into_iter());
     assert!(restore(&bytes).is_ok());
-    assert!(matches!(restore(&[]), Err(RestoreError::Truncated)));
-    assert!(matches!(
-        restore(&bytes[..bytes.len() - 1]),
-        Err(RestoreError::Truncated)
-    ));
-    assert!(matches!(
+    assert_matches!(restore(&[]), Err(RestoreError::Truncated));
+    assert_matches!(restore(&bytes[..bytes.len() - 1]), Err(RestoreError::Truncated));
+    assert_matches!(
         restore(&[9]),
         Err(RestoreError::Version(UnsupportedVersion(MachineVersion(9))))
-    ));
+    );
     let mut flipped = bytes.to_vec();
     flipped[8] ^= 1;
-    assert!(matches!(restore(&flipped), Err(RestoreError::Corrupt(_))));
+    assert_matches!(restore(&flipped), Err(RestoreError::Corrupt(_)));
     let failing = [Ok(bytes[..3].to_vec()), Err(std::io::Error::other("disk"))];
-    assert!(matches!(
+    assert_matches!(
         StateMachine::restore(failing.into_iter()),
         Err(RestoreError::Source(_))
-    ));
+    );
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The broker survives extreme times and numbers.
 
+use std::assert_matches;
 use std::convert::Infallible;
 
 use quorate_core::command::{
@@ -101,7 +102,7 @@ fn work_goes_on_at_the_end_of_time() {
     let settlements = leased(&apply_as(&mut broker, END, Some(id(2)), lease(9)));
     assert_eq!(settlements.len(), 1);
     let settled = apply(&mut broker, END, Command::Settle { settlements });
-    assert!(matches!(done(&settled), Ok(Reply::Settled(settled)) if settled[0].is_ok()));
+    assert_matches!(done(&settled), Ok(Reply::Settled(settled)) if settled[0].is_ok());
     assert!(broker.next_deadline().is_some_and(|at| at > broker.now()));
 
     let late = NewMessage {
@@ -109,10 +110,7 @@ fn work_goes_on_at_the_end_of_time() {
         ..message
     };
     let refused = apply(&mut broker, END, publish(late, 1));
-    assert!(matches!(
-        refused.outcomes[0],
-        Err(Rejection::InvalidArgument { .. })
-    ));
+    assert_matches!(refused.outcomes[0], Err(Rejection::InvalidArgument { .. }));
 }
 
 /// What stays keeps its place, whether it is more or less than what goes.

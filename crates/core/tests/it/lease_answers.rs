@@ -1,5 +1,7 @@
 //! From machine version 2 on, the response to a lease request fits the default message limit of gRPC libraries.
 
+use std::assert_matches;
+
 use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch};
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ClientId, Millis, NodeId, QueueName, RequestId, Timestamp};
@@ -35,7 +37,7 @@ fn a_lease_that_waits_has_the_same_limit() {
     };
     apply(&mut broker, Some(id), lease_command(Millis(1_000)), &[]);
     let effects = publish(&mut broker, &[64 * KIB; 70]).effects;
-    assert!(matches!(&effects[..], [Effect::LeaseAnswered { leased, .. }] if leased.len() == 63));
+    assert_matches!(&effects[..], [Effect::LeaseAnswered { leased, .. }] if leased.len() == 63);
     assert_eq!(lease(&mut broker), 7);
 }
 

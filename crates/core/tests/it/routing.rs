@@ -1,5 +1,7 @@
 //! Routing at its limits: many bindings and many queues in one entry.
 
+use std::assert_matches;
+
 use quorate_core::command::{
     Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, Request,
     RoutingFields, SettingsPatch, Settlement, Target, Verdict,
@@ -107,7 +109,7 @@ fn a_fan_out_to_a_thousand_queues_is_one_entry_with_one_content() {
     let mut broker = StateMachine::new();
     fan_out_to(&mut broker, QUEUES);
     let applied = apply(&mut broker, START, vec![publish(to_exchange("all"), "", 1)]);
-    assert!(matches!(applied.outcomes[..], [Ok(Reply::Published(_))]));
+    assert_matches!(applied.outcomes[..], [Ok(Reply::Published(_))]);
     assert_eq!(broker.totals().counts.ready, QUEUES as u64);
     assert_eq!(broker.snapshot().contents().count(), 1);
 
@@ -145,10 +147,10 @@ fn a_publish_that_would_bring_too_many_messages_is_refused_whole() {
         publish(to_exchange("all"), "", most),
     ];
     let applied = apply(&mut broker, START, publishes);
-    assert!(matches!(
+    assert_matches!(
         applied.outcomes[..],
         [Err(Rejection::LimitExceeded(_)), Ok(Reply::Published(_))]
-    ));
+    );
     let all = broker.exchange(&exchange("all")).unwrap();
     assert_eq!(all.received, most as u64);
     assert_eq!(broker.totals().counts.published, (most * QUEUES) as u64);
@@ -166,7 +168,7 @@ fn as_many_exchanges_and_bindings_fit_as_the_limits_say() {
     declares.push(declare_exchange("more", ExchangeKind::Topic));
     let outcomes = apply(&mut broker, START, declares).outcomes;
     assert!(outcomes[..limits::EXCHANGES_MAX].iter().all(is_done));
-    assert!(matches!(outcomes.last(), Some(Err(Rejection::LimitExceeded(_)))));
+    assert_matches!(outcomes.last(), Some(Err(Rejection::LimitExceeded(_))));
 
     apply(
         &mut broker,
@@ -188,7 +190,7 @@ fn as_many_exchanges_and_bindings_fit_as_the_limits_say() {
         publish(to_exchange("e0"), "1.7.x", 1),
     ];
     let outcomes = apply(&mut broker, START, more).outcomes;
-    assert!(matches!(outcomes[0], Err(Rejection::LimitExceeded(_))));
+    assert_matches!(outcomes[0], Err(Rejection::LimitExceeded(_)));
     assert_eq!(outcomes[1], Ok(Reply::Created(false)));
     assert_eq!(broker.queue(&queue(0)).unwrap().counts.ready, 1);
 

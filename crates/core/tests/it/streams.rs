@@ -1,6 +1,7 @@
 //! Streams and histories: helpers that publish, pack and read as a node does, and the rules that need large logs, recoveries or
 //! policies. The scripts in `scripts/streams` have the other rules.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -307,10 +308,7 @@ fn either_byte_limit_of_a_policy_becomes_the_one_limit_of_a_stream() {
         name,
         settings: Box::new(settings),
     });
-    assert!(
-        matches!(refused, Err(Rejection::InvalidArgument { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(Rejection::InvalidArgument { .. }));
 }
 
 #[test]
@@ -332,10 +330,7 @@ fn a_history_in_a_shared_policy_leaves_streams_their_retention() {
         ..with_history()
     };
     let refused = log.outcome(Command::SetPolicy(Box::new(policy("all", "", only_for_streams))));
-    assert!(
-        matches!(refused, Err(Rejection::InvalidArgument { .. })),
-        "{refused:?}"
-    );
+    assert_matches!(refused, Err(Rejection::InvalidArgument { .. }));
 }
 
 #[test]
@@ -376,10 +371,7 @@ fn one_more_key_does_not_take_a_policy_from_the_queues_that_keep_messages_by_it(
             })))
         };
         let refused = set("^jobs$");
-        assert!(
-            matches!(refused, Err(Rejection::InvalidArgument { .. })),
-            "{refused:?}"
-        );
+        assert_matches!(refused, Err(Rejection::InvalidArgument { .. }));
         set("^others$").expect("another pattern is a documented way to end it");
     }
 }
@@ -476,7 +468,7 @@ fn a_redrive_is_not_undone_into_a_stream_that_has_taken_the_name_of_its_queue() 
     let Ok(Reply::Operated { results, .. }) = outcome else {
         panic!("{outcome:?}")
     };
-    assert!(matches!(results[..], [Err(Rejection::WrongQueueType { .. })]));
+    assert_matches!(results[..], [Err(Rejection::WrongQueueType { .. })]);
     assert_eq!(log.counts("jobs").ready, 1);
 }
 

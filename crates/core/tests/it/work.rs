@@ -1,5 +1,7 @@
 //! The work of one entry is bounded, whatever numbers a client chooses. Work is counted, never timed.
 
+use std::assert_matches;
+
 use proptest::prelude::RngExt as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};
 use quorate_core::command::{Command, NewMessage, Overflow, Publish, SettingsPatch, Settlement, Verdict};
@@ -135,10 +137,7 @@ fn the_leases_of_an_ended_session_return_over_several_entries_and_it_cannot_be_r
     assert_eq!(leased - log.counts("jobs").leased, RETURNED_PER_ENTRY_MAX as u64);
     assert_eq!(log.outcome(attach()), Err(Rejection::SessionNotFound));
     log.now = log.broker.next_deadline().unwrap().0;
-    assert!(matches!(
-        log.outcome(attach()),
-        Ok(Reply::Attached { resumed: false, .. })
-    ));
+    assert_matches!(log.outcome(attach()), Ok(Reply::Attached { resumed: false, .. }));
     assert_eq!(log.counts("jobs").leased, 0);
 }
 
@@ -164,10 +163,7 @@ fn the_patterns_of_one_vhost_have_a_total_size() {
         apply(&mut log, large(number));
     }
     assert_eq!(log.broker.policies().count() as u64, count);
-    assert!(matches!(
-        log.outcome(large(count)),
-        Err(Rejection::LimitExceeded(_))
-    ));
+    assert_matches!(log.outcome(large(count)), Err(Rejection::LimitExceeded(_)));
 }
 
 #[test]

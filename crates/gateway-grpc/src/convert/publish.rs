@@ -106,16 +106,15 @@ pub(crate) fn published(position: Position, published: Published, offset: WallOf
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
     fn a_publish_goes_to_a_queue_or_to_an_exchange() {
         let to = |queue, exchange| target(&VhostName::default(), queue, exchange, true);
-        assert!(matches!(to("q", ""), Ok(Target::Queue(_))));
-        assert!(matches!(
-            to("", "x"),
-            Ok(Target::Exchange { mandatory: true, .. })
-        ));
+        assert_matches!(to("q", ""), Ok(Target::Queue(_)));
+        assert_matches!(to("", "x"), Ok(Target::Exchange { mandatory: true, .. }));
         let both = to("q", "x").unwrap_err().to_string();
         assert!(both.starts_with("exchange: "), "{both}");
         let neither = to("", "").unwrap_err().to_string();

@@ -1,5 +1,6 @@
 //! Redrive and its undo, operations on single messages, transactions, and the deduplication of retries.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use quorate_node::broker::{LeaseOptions, Publication, Publish, Redrive, Redriven};
@@ -208,12 +209,9 @@ async fn a_redrive_that_has_not_begun_is_not_continued() {
         ..redrive()
     };
     let refused = broker.redrive(None, later).await.unwrap_err();
-    assert!(
-        matches!(
-            &refused,
-            BrokerError::Rejected(Rejection::InvalidArgument { field, .. }) if field == "continues"
-        ),
-        "{refused:?}"
+    assert_matches!(
+        &refused,
+        BrokerError::Rejected(Rejection::InvalidArgument { field, .. }) if field == "continues"
     );
 }
 

@@ -1,5 +1,6 @@
 //! Adding and removing nodes, and leadership transfer.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,21 +71,15 @@ async fn nodes_are_added_and_removed() {
     assert_eq!(add(&mut cluster, &address).await, added);
     let leader = cluster.leader().await;
     let node = cluster.places[leader].node().clone();
-    assert!(matches!(
-        node.add_node(&address).await,
-        Err(MembershipError::Refused(_))
-    ));
+    assert_matches!(node.add_node(&address).await, Err(MembershipError::Refused(_)));
     cluster.agree(declared.index).await;
 
     // A follower refuses the change, and an unknown node cannot be removed.
     let follower = (leader + 1) % 3;
     let asked = cluster.places[follower].node().remove_node(added).await;
-    assert!(
-        matches!(asked, Err(MembershipError::NotLeader { leader: Some(_) })),
-        "{asked:?}"
-    );
+    assert_matches!(asked, Err(MembershipError::NotLeader { leader: Some(_) }));
     let asked = node.remove_node(NodeId(7)).await;
-    assert!(matches!(asked, Err(MembershipError::Refused(_))), "{asked:?}");
+    assert_matches!(asked, Err(MembershipError::Refused(_)));
 
     let failed = cluster.places[3].node().failed();
     node.remove_node(added).await.unwrap();
@@ -179,10 +174,7 @@ async fn a_removal_that_would_leave_no_quorum_is_refused_and_the_cluster_goes_on
 
     let node = cluster.places[leader].node().clone();
     let asked = node.remove_node(id).await;
-    assert!(
-        matches!(&asked, Err(MembershipError::Refused(why)) if why.contains("of the 2 voters")),
-        "{asked:?}"
-    );
+    assert_matches!(&asked, Err(MembershipError::Refused(why)) if why.contains("of the 2 voters"));
     let after = cluster.propose(&[publish(vec![Bytes::from_static(b"x")])]).await;
     cluster.agree(after.index).await;
 

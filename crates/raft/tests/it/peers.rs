@@ -1,5 +1,6 @@
 //! Valid and invalid requests on the peer port.
 
+use std::assert_matches;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use quorate_proto::internal as wire;
@@ -120,10 +121,7 @@ async fn reads_are_linearizable_on_the_leader_only() {
     let follower = cluster.places[(leader + 1) % 3].node();
     let asked = follower.read_barrier().await;
     let led = cluster.places[leader].node().node_id();
-    assert!(
-        matches!(&asked, Err(ReadError::NotLeader { leader: Some(info) }) if info.node_id == led),
-        "{asked:?}"
-    );
+    assert_matches!(&asked, Err(ReadError::NotLeader { leader: Some(info) }) if info.node_id == led);
     cluster.shutdown().await;
 }
 

@@ -8,6 +8,7 @@ mod network;
 mod openraft_defects;
 mod timing;
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -311,7 +312,7 @@ fn a_failed_sync_stops_the_node_and_the_others_go_on() {
         cluster.places[leader].disk.fail_sync(0);
         let publish = cluster.publish("its leader's disk fails");
         let (reason, proposed) = tokio::join!(node.failed(), publish);
-        assert!(matches!(reason, quorate_raft::Failure::Storage(_)), "{reason:?}");
+        assert_matches!(reason, quorate_raft::Failure::Storage(_));
         drop(node);
         cluster.crash(leader, Unflushed::Kept).await;
         cluster.publish("on the others").await;

@@ -1,5 +1,6 @@
 //! Regression tests for defects that openraft has had (ADR 0001).
 
+use std::assert_matches;
 use std::convert::Infallible;
 
 use quorate_proto::internal as wire;
@@ -111,6 +112,6 @@ fn a_read_that_waits_for_its_index_ends_when_the_leader_is_deposed() {
         let read = tokio::time::timeout(PATIENCE, read)
             .await
             .expect("the read hangs");
-        assert!(matches!(read, Err(ReadError::NotLeader { .. })), "{read:?}");
+        assert_matches!(read, Err(ReadError::NotLeader { .. }));
     });
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::net::Ipv4Addr;
 
 use quorate_node::tls::Usage;
@@ -261,13 +262,13 @@ fn listeners_have_their_addresses_and_their_own_tls() {
         );
         let (amqps, https) = (amqps.tls.as_ref().unwrap(), https.tls.as_ref().unwrap());
         assert!(amqps.require_client_cert && !https.require_client_cert);
-        assert!(matches!(
+        assert_matches!(
             amqps.usage,
             Usage::Listener {
                 verifies: true,
                 logs_in: false
             }
-        ));
+        );
     }
     let closed = Setup::new(&[
         ("rabbitmq.conf", "listeners.tcp = none"),

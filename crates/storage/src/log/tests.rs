@@ -1,5 +1,6 @@
 //! Tests the log on the in-memory engine against a model, with crashes at any write.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -321,7 +322,7 @@ fn a_full_disk_ends_it_and_loses_nothing_confirmed() {
         answers.is_sorted_by_key(|(_, ok)| !ok) && (1..20).contains(&confirmed),
         "{answers:?}"
     );
-    assert!(matches!(log.failed(), Some(StorageError::Engine { .. })));
+    assert_matches!(log.failed(), Some(StorageError::Engine { .. }));
     let (log, _engine) = start(engine.crash(0));
     assert_eq!(log.last_index(), Some(confirmed));
 }
@@ -340,10 +341,7 @@ fn appends_that_do_not_continue_the_log_are_refused() {
     assert!(refused(vec![record(5), record(6)]).is_none());
     for wrong in [5, 6, 8] {
         let error = refused(vec![record(wrong)]);
-        assert!(
-            matches!(error, Some(StorageError::NotContiguous { expected: 7, .. })),
-            "{error:?}"
-        );
+        assert_matches!(error, Some(StorageError::NotContiguous { expected: 7, .. }));
     }
     assert!(log.failed().is_none());
     assert!(refused(vec![record(7)]).is_none());

@@ -2,6 +2,7 @@
 
 #![allow(clippy::print_stdout)] // it tells its seed
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -211,10 +212,7 @@ fn a_kept_segment_that_is_damaged_is_an_error_when_it_is_read() {
     std::fs::write(&first, bytes).unwrap();
     let store = Store::open(dir.path(), keeping(100_000)).unwrap();
     let noticed = store.contents.get(2, 0, 10_000);
-    assert!(
-        matches!(noticed, Err(StorageError::Corrupt { .. })),
-        "{noticed:?}"
-    );
+    assert_matches!(noticed, Err(StorageError::Corrupt { .. }));
     assert_eq!(
         store.contents.get(9, 0, 10_000).unwrap().unwrap(),
         written[8].bytes
@@ -496,7 +494,7 @@ fn a_sealed_volume_opens_by_its_index_and_without_it() {
     bytes[5_000] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     assert_eq!(get(2).unwrap().unwrap(), written[1].bytes);
-    assert!(matches!(get(1), Err(StorageError::Corrupt { .. })));
+    assert_matches!(get(1), Err(StorageError::Corrupt { .. }));
 }
 
 /// Later releases read these files, so their bytes never change.

@@ -1,5 +1,6 @@
 //! Reopening a store after a clean or an unclean stop.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -34,10 +35,10 @@ fn everything_acknowledged_is_there_after_a_clean_stop(engine: LogEngine) {
     acks.expect(2);
     store.set_cluster_id([7; 16]).unwrap();
     store.set_cluster_id([7; 16]).unwrap();
-    assert!(matches!(
+    assert_matches!(
         store.set_cluster_id([8; 16]),
         Err(StorageError::ClusterAlreadySet)
-    ));
+    );
     store.close().unwrap();
 
     let store = Store::open(dir.path(), with(engine)).unwrap();
@@ -177,7 +178,7 @@ fn a_closed_store_refuses(engine: LogEngine) {
     let store = Store::open(dir.path(), with(engine)).unwrap();
     let log = store.log.clone();
     store.close().unwrap();
-    assert!(matches!(log.flush(), Err(StorageError::Closed)));
+    assert_matches!(log.flush(), Err(StorageError::Closed));
     log.put_committed("late".into());
     let acks = Acks::default();
     log.append(vec![record(1, 1)], acks.refused());

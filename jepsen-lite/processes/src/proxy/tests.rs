@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::Instant;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -80,7 +81,7 @@ async fn behind_a_cut_a_dead_target_is_a_silent_one() {
     proxy.answers.set(LinkBehaviour::default());
     for stream in [&mut stream, &mut late] {
         let seen = stream.read(&mut buffer).await;
-        assert!(matches!(seen, Ok(0) | Err(_)), "{seen:?}");
+        assert_matches!(seen, Ok(0) | Err(_));
     }
 }
 

@@ -1,5 +1,7 @@
 //! The root's record of a shard's replicas.
 
+use std::assert_matches;
+
 use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::outcome::Rejection;
@@ -30,7 +32,7 @@ impl Log {
     #[track_caller]
     fn assert_invalid(&mut self, command: Command) {
         let before = self.broker.placements().clone();
-        assert!(matches!(self.refusal(command), Rejection::InvalidArgument { .. }));
+        assert_matches!(self.refusal(command), Rejection::InvalidArgument { .. });
         assert_eq!(*self.broker.placements(), before);
     }
 }

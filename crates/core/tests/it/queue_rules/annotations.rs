@@ -1,5 +1,7 @@
 //! The limits of annotations, and their way into streams. The script `leases/annotations_stay_with_their_message` has the basics.
 
+use std::assert_matches;
+
 use quorate_core::command::{
     Annotations, Command, NewMessage, Publish, SettingsPatch, Settlement, Target, Verdict,
 };
@@ -52,7 +54,7 @@ fn a_verdict_above_a_limit_is_refused_and_a_merge_above_it_keeps_only_the_new_on
         assert_eq!(annotate(&full), (None, full.clone()));
         assert_eq!(annotate(&Annotations::new()), (None, full.clone()));
         let (rejection, kept) = annotate(&excessive);
-        assert!(matches!(rejection, Some(Rejection::InvalidArgument { .. })));
+        assert_matches!(rejection, Some(Rejection::InvalidArgument { .. }));
         assert_eq!(kept, full);
         let one_more = annotations(&[("c", "1")]);
         assert_eq!(annotate(&one_more), (None, one_more.clone()));

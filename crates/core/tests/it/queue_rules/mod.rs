@@ -20,6 +20,8 @@ mod transactions;
 mod version_5;
 mod wall_time;
 
+use std::assert_matches;
+
 use quorate_core::MachineVersion;
 use quorate_core::access::AccessChange;
 use quorate_core::command::{
@@ -51,10 +53,10 @@ fn a_vhost_has_queues_of_its_own_and_takes_them_along() {
         dead_letter_queue: Some(Some(queue("jobs"))),
         ..SettingsPatch::default()
     };
-    assert!(matches!(
+    assert_matches!(
         log.outcome(declare(Box::new(leaking))),
         Err(Rejection::InvalidArgument { .. })
-    ));
+    );
     log.run(declare(Box::default()));
     log.run(Command::Publish(Publish::to_queue(
         jobs.clone(),
@@ -72,10 +74,7 @@ fn a_vhost_has_queues_of_its_own_and_takes_them_along() {
         name: name.clone(),
         if_empty,
     };
-    assert!(matches!(
-        log.outcome(delete(true)),
-        Err(Rejection::QueueNotEmpty { .. })
-    ));
+    assert_matches!(log.outcome(delete(true)), Err(Rejection::QueueNotEmpty { .. }));
     assert_eq!(log.outcome(delete(false)), Ok(Reply::Deleted { count: 1 }));
     assert_eq!(log.broker.totals().queues, 1);
 }
@@ -267,7 +266,7 @@ fn a_limit_on_ready_messages_leaves_out_leased_ones_and_may_be_zero() {
     log.get("one");
     log.publish("one", &[0]);
     let third = Command::Publish(Publish::to_queue(queue("one"), vec![message("", 0)]));
-    assert!(matches!(log.outcome(third), Err(Rejection::QueueFull { .. })));
+    assert_matches!(log.outcome(third), Err(Rejection::QueueFull { .. }));
 }
 
 #[test]

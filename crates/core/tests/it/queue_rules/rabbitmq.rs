@@ -1,5 +1,6 @@
 //! The rules that follow RabbitMQ.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use quorate_core::MachineVersion;
@@ -184,7 +185,7 @@ fn an_offer_to_a_missing_queue_is_counted_and_traced_as_unroutable() {
     log.run(declare_exchange(DEFAULT_EXCHANGE, Default::default()));
     let offer = Command::Offer(Publish::to_queue(queue("missing"), vec![message("missing", 0)]));
     let applied = support::apply(&mut log.broker, log.now, offer);
-    assert!(matches!(&applied.outcomes[0], Ok(Reply::Published(published)) if published.unroutable == [0]));
+    assert_matches!(&applied.outcomes[0], Ok(Reply::Published(published)) if published.unroutable == [0]);
     assert_eq!(
         applied
             .events
@@ -227,12 +228,12 @@ fn an_offer_reaches_the_queues_that_have_capacity_and_the_dead_letter_targets_of
     log.run(Command::Bind(binding("spill", "spilled", "")));
 
     let publish = through("all", vec![message("", 0)]);
-    assert!(matches!(
+    assert_matches!(
         log.outcome(Command::Publish(publish.clone())),
         Err(Rejection::QueueFull { .. })
-    ));
+    );
     let applied = support::apply_and_restore(&mut log.broker, log.now, Command::Offer(publish));
-    assert!(matches!(applied.outcomes[0], Ok(Reply::Overflowed(_))));
+    assert_matches!(applied.outcomes[0], Ok(Reply::Overflowed(_)));
     assert!(
         !applied
             .effects
@@ -242,7 +243,7 @@ fn an_offer_reaches_the_queues_that_have_capacity_and_the_dead_letter_targets_of
     let ready = ["dropping", "refusing", "spilling", "open", "spilled"].map(|name| log.counts(name).ready);
     assert_eq!(ready, [0, 0, 0, 1, 1]);
     let to_one = Command::Offer(Publish::to_queue(queue("refusing"), vec![message("", 0)]));
-    assert!(matches!(log.outcome(to_one), Err(Rejection::QueueFull { .. })));
+    assert_matches!(log.outcome(to_one), Err(Rejection::QueueFull { .. }));
 }
 
 /// The order is that of a quorum queue of RabbitMQ 4.2.
@@ -391,10 +392,7 @@ fn a_random_exchange_spreads_equal_messages_and_does_not_stay_with_a_full_queue(
     };
     for refused in [binding("spread", "a", "key"), to_exchange] {
         let outcome = log.outcome(Command::Bind(refused));
-        assert!(
-            matches!(outcome, Err(Rejection::InvalidArgument { .. })),
-            "{outcome:?}"
-        );
+        assert_matches!(outcome, Err(Rejection::InvalidArgument { .. }));
     }
 }
 

@@ -1,5 +1,7 @@
 //! The limits of schedules, their vhosts, and extreme values. `tests/scripts/schedules` has the basic rules.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use quorate_core::MachineVersion;
 use quorate_core::access::{AccessChange, GUEST, Secret};
@@ -120,7 +122,7 @@ fn at_the_limit_on_number_or_bytes_a_schedule_can_be_replaced_and_a_delete_makes
             assert_eq!(add(&mut log, number), Ok(Reply::Created(true)));
         }
         log.run(Command::Tick);
-        assert!(matches!(add(&mut log, count), Err(Rejection::LimitExceeded(_))));
+        assert_matches!(add(&mut log, count), Err(Rejection::LimitExceeded(_)));
         assert_eq!(add(&mut log, 0), Ok(Reply::Created(false)));
         assert_eq!(
             outcome(&mut log, change(name(0), ScheduleChange::Delete)),
@@ -150,10 +152,7 @@ fn a_schedule_stays_within_its_vhost_and_is_deleted_with_it() {
     }
     let [deleted, kept] = &vhosts;
     let leaking = log.outcome(set(name_in(deleted), to_jobs_in(kept)));
-    assert!(
-        matches!(leaking, Err(Rejection::InvalidArgument { .. })),
-        "{leaking:?}"
-    );
+    assert_matches!(leaking, Err(Rejection::InvalidArgument { .. }));
 
     log.run(Command::DeleteVhost {
         name: deleted.clone(),
@@ -234,23 +233,14 @@ fn schedules_and_messages_share_a_byte_quota() {
         log.run(Command::Upgrade {
             to: MachineVersion::V4,
         });
-        assert!(matches!(
-            log.outcome(publish(1)),
-            Err(Rejection::QueueFull { .. })
-        ));
+        assert_matches!(log.outcome(publish(1)), Err(Rejection::QueueFull { .. }));
         // One that is over the quota can shrink, and no other can be added.
         log.run(set_as_guest(0, 8_000));
-        assert!(matches!(
-            log.outcome(set_as_guest(1, 0)),
-            Err(Rejection::LimitExceeded(_))
-        ));
+        assert_matches!(log.outcome(set_as_guest(1, 0)), Err(Rejection::LimitExceeded(_)));
         log.run(change(name(0), ScheduleChange::Delete));
         log.run(set_as_guest(1, 0));
         log.run(publish(2_000));
-        assert!(matches!(
-            log.outcome(set_as_guest(2, 0)),
-            Err(Rejection::LimitExceeded(_))
-        ));
+        assert_matches!(log.outcome(set_as_guest(2, 0)), Err(Rejection::LimitExceeded(_)));
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the lanes, of ordering and of the distribution of outcomes.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -241,7 +242,7 @@ async fn nothing_of_an_order_gets_in_after_something_was_refused() {
     // Submitted before the caller learned of the refusal.
     let (taken, mut answer) = hand_in(&one, later);
     assert!(taken.requests.is_empty() && taken.callers.is_empty());
-    assert!(matches!(answer.try_recv(), Ok(Err(BrokerError::NoLeader))));
+    assert_matches!(answer.try_recv(), Ok(Err(BrokerError::NoLeader)));
     assert_eq!(hand_in(&other, later).0.callers.len(), 1);
     assert!(
         hand_in(&other, now).0.callers.is_empty(),

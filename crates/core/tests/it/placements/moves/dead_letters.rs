@@ -1,5 +1,7 @@
 //! A message whose route names a target in another placement reaches all its targets, or waits.
 
+use std::assert_matches;
+
 use quorate_core::browse::Obstacle;
 use quorate_core::command::{LocatedLetters, Locations, Request, StoredFields};
 use quorate_core::ids::Timestamp;
@@ -188,10 +190,7 @@ fn undoing_a_redrive_puts_no_message_into_a_queue_that_has_moved() {
     let outcome = cluster
         .root()
         .outcome(operate("again", Operation::UndoRedrive { redrive }));
-    assert!(
-        matches!(&outcome, Ok(Reply::Operated { results, .. }) if matches!(results[..], [Err(Rejection::CrossPlacement(_))])),
-        "{outcome:?}"
-    );
+    assert_matches!(&outcome, Ok(Reply::Operated { results, .. }) if matches!(results[..], [Err(Rejection::CrossPlacement(_))]));
     assert_eq!(cluster.root().counts("again").ready, 1);
 }
 

@@ -1,5 +1,7 @@
 //! What a move carries besides messages, between any numbers of partitions.
 
+use std::assert_matches;
+
 use quorate_core::QueueCounts;
 use quorate_core::limits::MOVED_CONSUMERS_WAIT;
 use quorate_core::rate_limit::Rate;
@@ -225,7 +227,7 @@ fn a_bind_waits_for_a_move_that_has_only_exchanges() {
     cluster.root().run(declare_exchange("x", placed_exchange("one")));
     cluster.move_exchange("three");
     let outcome = cluster.root().outcome(Command::Bind(binding("x", "jobs", "")));
-    assert!(matches!(outcome, Err(Rejection::Moving(_))), "{outcome:?}");
+    assert_matches!(outcome, Err(Rejection::Moving(_)));
 }
 
 #[test]

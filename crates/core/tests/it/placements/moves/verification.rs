@@ -1,5 +1,7 @@
 //! A move switches only to a complete copy.
 
+use std::assert_matches;
+
 use quorate_core::ids::NodeId;
 
 use super::*;
@@ -137,10 +139,7 @@ fn an_import_skips_a_deleted_queue_but_not_an_unknown_one() {
         .end_session(|session, epoch| Command::CloseSession { session, epoch });
     cluster.follow();
     cluster.group(ONE).run(import(ONE));
-    assert!(matches!(
-        cluster.conclude(copier),
-        MoveStep::VerifiedSwitch { .. }
-    ));
+    assert_matches!(cluster.conclude(copier), MoveStep::VerifiedSwitch { .. });
 }
 
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
