@@ -192,6 +192,19 @@ async fn random_frames_break_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_reply_repeats_a_tag_with_a_zero_byte() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let bytes = [
+        opening(),
+        method(1, (50, 10), b"\0\0\x01q\0\0\0\0\0"),
+        method(1, (60, 20), b"\0\0\x01q\x08zero\0tag\0\0\0\0\0"),
+    ];
+    let answer = exchange(cluster.ports[0], &bytes.concat()).await?;
+    assert!(answer.contains("zero\0tag"), "{answer:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn channel_max_limits_how_many_channels_are_open_and_not_their_numbers() -> Result<()> {
     let cluster = AmqpCluster::start(1).await?;
     // The handshake asks for 9 channels, and opens the first.
