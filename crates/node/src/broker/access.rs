@@ -201,11 +201,15 @@ impl Broker {
             password_hash,
             tags,
         };
-        self.audited(
-            &change.to_string(),
-            self.created(None, Command::ChangeAccess(Box::new(change))),
-        )
-        .await
+        let answer = self
+            .audited(
+                &change.to_string(),
+                self.created(None, Command::ChangeAccess(Box::new(change))),
+            )
+            .await?;
+        // Tags are checked against this node's state, and the caller's next request may need them.
+        self.root().catch_up_if_possible().await;
+        Ok(answer)
     }
 
     /// Drops a new hash of the default password of `guest`, which would count as [a change](LoginRule::RequiredOnceGuestChanges).
