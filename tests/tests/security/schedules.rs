@@ -23,6 +23,21 @@ async fn until_last_is(cluster: &Cluster, root: &Client, result: &str) -> Result
         .await
 }
 
+/// Waits for a refusal of `poll`, and checks that nothing is published until the next one. An occurrence that was
+/// admitted before a change of permissions may still be published after it.
+async fn until_publishing_has_stopped(cluster: &Cluster, root: &Client) -> Result<ScheduleInfo> {
+    let first = until_last_is(cluster, root, "refused").await?;
+    let is_later = |info: &ScheduleInfo| info.counts.refused > first.counts.refused;
+    let get = async || root.get_schedule("poll").await.ok().filter(is_later);
+    let later = cluster.wait_until("another refusal", get).await?;
+    assert_eq!(later.counts.published, first.counts.published);
+    assert_eq!(
+        root.describe_queue("jobs").await?.counts.ready,
+        first.counts.published
+    );
+    Ok(later)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn occurrences_are_refused_while_the_owner_may_not_publish() -> Result<()> {
     let (cluster, root) = secured(Cluster::builder(1), 1).await?;
@@ -36,10 +51,7 @@ async fn occurrences_are_refused_while_the_owner_may_not_publish() -> Result<()>
 
     root.set_permissions("ann", "/", Some(permissions(["", "^other$", ""])))
         .await?;
-    let published = root.describe_queue("jobs").await?.counts.ready;
-    let withdrawn = until_last_is(cluster, &root, "refused").await?;
-    assert_eq!(withdrawn.counts.published, published);
-    assert!(withdrawn.counts.refused > 0);
+    let withdrawn = until_publishing_has_stopped(cluster, &root).await?;
     let refusal = withdrawn.last_refused.context("the refusal is kept")?;
     assert_eq!(refusal.reason.as_deref(), Some("ACCESS_REFUSED"));
     assert!(refusal.error.is_some_and(|error| error.contains("ann")));
@@ -48,9 +60,7 @@ async fn occurrences_are_refused_while_the_owner_may_not_publish() -> Result<()>
     root.set_permissions("ann", "/", Some(permissions(write))).await?;
     let restored = until_last_is(cluster, &root, "published").await?;
     root.delete_user("ann").await?;
-    let published = root.describe_queue("jobs").await?.counts.ready;
-    let orphaned = until_last_is(cluster, &root, "refused").await?;
-    assert_eq!(orphaned.counts.published, published);
+    let orphaned = until_publishing_has_stopped(cluster, &root).await?;
     assert!(orphaned.counts.refused > restored.counts.refused);
 
     // Setting it again takes it over.
