@@ -26,7 +26,8 @@ class Row:
 ALLOWED = (
     Row(
         "Errors",
-        "Some methods that RabbitMQ refuses work, such as redeclaring a classic queue as a quorum queue. "
+        "Some methods that RabbitMQ refuses work, such as redeclaring a classic queue as a quorum queue, "
+        "or the reverse. "
         "A method with two faults may get the other one's code. Unbinding another connection's exclusive "
         "queue gets 405.",
         [matchers.more_lenient, matchers.other_code, matchers.unbind_of_locked_queue],
