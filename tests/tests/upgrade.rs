@@ -15,7 +15,7 @@ use quorate_tests::{alive, faults, program, seed};
 use self::streams::Streams;
 use crate::placements::{self, load::Load};
 
-pub(crate) const NEWEST: u32 = 6;
+pub(crate) const NEWEST: u32 = 7;
 pub(crate) const HOLD: &str = "machine-version-max";
 
 #[tokio::test(flavor = "multi_thread")]

@@ -62,7 +62,7 @@
 //! | 6 | a delay queue remembers which of its messages are cancels | `publish` |
 //! | 6 | a moved stream keeps its offsets also if its target is recovered during the copy | `stream` |
 //!
-//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 5 are
+//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 6 are
 //! released and frozen, so a new command, rule or shape needs a later one.
 
 use std::fmt;
@@ -91,8 +91,10 @@ impl MachineVersion {
     pub const V5: Self = Self(5);
     /// Release 0.6.0.
     pub const V6: Self = Self(6);
+    /// Release 0.7.0.
+    pub const V7: Self = Self(7);
     /// This program applies every version from 1 to this one.
-    pub const NEWEST: Self = Self::V6;
+    pub const NEWEST: Self = Self::V7;
 
     /// The highest credit of [`Command::Subscribe`] and [`Command::SetCredit`].
     #[must_use]
