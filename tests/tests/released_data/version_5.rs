@@ -10,7 +10,7 @@ use super::{Sample, consume, opens_whole, restores_whole};
 
 const SLED: &str = "format-7-version-5/sled";
 const SEGMENTS: &str = "format-7-version-5/segments";
-const VHOSTS: [&str; 2] = ["snapshot", "tail"];
+pub(super) const VHOSTS: [&str; 2] = ["snapshot", "tail"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sled_directory_opens_with_its_streams_histories_and_issuers() -> Result<()> {
@@ -143,7 +143,7 @@ fn read(cluster: &Cluster, vhost: &str, arguments: &str) -> Result<(Vec<u64>, Ve
     Ok(lines.iter().filter_map(message).unzip())
 }
 
-fn run(cluster: &Cluster, vhost: &str, command: &str) -> Result<Told> {
+pub(super) fn run(cluster: &Cluster, vhost: &str, command: &str) -> Result<Told> {
     let arguments = Vec::from_iter(command.split(' ').chain(["--vhost", vhost, "--json"]));
     program::run(cluster, &arguments)
 }

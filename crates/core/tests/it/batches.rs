@@ -2,6 +2,8 @@
 
 #![allow(clippy::disallowed_methods)] // reads samples
 
+mod version_6;
+
 use std::assert_matches;
 use std::path::Path;
 
@@ -47,7 +49,7 @@ const V4: MachineVersion = MachineVersion::V4;
 const V5: MachineVersion = MachineVersion::V5;
 const V6: MachineVersion = MachineVersion::V6;
 /// The newest version that a release has.
-const RELEASED: MachineVersion = V5;
+const RELEASED: MachineVersion = V6;
 
 fn exchange(name: &str) -> ExchangeName {
     ExchangeName::new(name).unwrap()
@@ -1329,6 +1331,31 @@ fn check_kept_batch<const N: usize>(
     requests
 }
 
+/// Checks that the batch of these commands, with empty contents, equals the sample. Returns the commands as the sample has them.
+pub(crate) fn check_kept_entry(
+    sample: &str,
+    commands: impl IntoIterator<Item = Command>,
+    version: MachineVersion,
+) -> Vec<Command> {
+    let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
+    let contents = requests.iter().map(|request| request.command.contents()).sum();
+    let written = batch::encode(
+        version,
+        Timestamp(20_000),
+        &requests,
+        &vec![Bytes::new(); contents],
+    );
+    let kept = kept(sample, &written);
+    assert_eq!(
+        (kept[0], &kept),
+        (version.0, &written),
+        "{sample} is written otherwise than it was"
+    );
+    let decoded = Batch::decode(kept).unwrap().requests;
+    assert_eq!(decoded, requests);
+    Vec::from_iter(decoded.into_iter().map(|request| request.command))
+}
+
 /// A fork, a salvaged node, the rule on logins, and a running move with its longest pause.
 #[test]
 fn the_records_of_recoveries_are_written_as_they_were() {
@@ -1787,7 +1814,7 @@ fn replay(log: impl IntoIterator<Item = Bytes>) -> StateMachine {
     broker
 }
 
-fn check_kept_snapshot(name: &str, broker: &StateMachine, version: MachineVersion) {
+pub(crate) fn check_kept_snapshot(name: &str, broker: &StateMachine, version: MachineVersion) {
     let written = write(broker);
     let kept = kept(name, &written);
     let restored = StateMachine::restore([Ok::<_, std::io::Error>(&kept)].into_iter()).unwrap();
@@ -2095,7 +2122,7 @@ fn write(broker: &StateMachine) -> Bytes {
 }
 
 /// The kept sample of that name. `UPDATE_GOLDENFILES=1` writes a missing one, unless its version is released.
-fn kept(name: &str, fresh: &[u8]) -> Bytes {
+pub(crate) fn kept(name: &str, fresh: &[u8]) -> Bytes {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/samples")
         .join(name);

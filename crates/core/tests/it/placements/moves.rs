@@ -5,6 +5,7 @@ mod state;
 mod streams;
 mod successive;
 mod verification;
+mod version_6;
 mod work;
 
 use std::collections::BTreeMap;
@@ -45,9 +46,14 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Self {
-        let root = Log::root();
+        Self::at(MachineVersion::NEWEST)
+    }
+
+    fn at(version: MachineVersion) -> Self {
+        let root = Log::root_at(version);
         let shard = |id| {
-            let mut shard = root.shard(id);
+            let mut shard = Log::at(version);
+            shard.follow(&root, id);
             shard.end_session(|session, epoch| Command::CloseSession { session, epoch });
             (id, shard)
         };

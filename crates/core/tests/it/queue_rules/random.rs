@@ -23,6 +23,8 @@ const ENTRIES: usize = 250;
 const HASHES_OF_VERSION_4: u128 = 318_986_415_085_769_745_496_797_263_644_143_573_106;
 /// The same of release 0.5.0.
 const HASHES_OF_VERSION_5: u128 = 26_149_992_304_866_688_628_491_231_030_294_514_988;
+/// The same of release 0.6.0.
+const HASHES_OF_VERSION_6: u128 = 184_755_436_134_548_779_094_244_803_796_663_700_954;
 
 #[test]
 fn random_logs_keep_the_invariants_through_snapshots() {
@@ -45,6 +47,12 @@ fn random_logs_of_machine_version_4_give_the_released_state_hashes() {
 fn random_logs_of_machine_version_5_give_the_released_state_hashes() {
     let hashes = (0..40).map(|seed| after_random_log(seed, MachineVersion::V5).state_hash());
     assert_eq!(hashes.fold(0, |all, hash| all ^ hash), HASHES_OF_VERSION_5);
+}
+
+#[test]
+fn random_logs_of_machine_version_6_give_the_released_state_hashes() {
+    let hashes = (0..40).map(|seed| after_random_log(seed, MachineVersion::V6).state_hash());
+    assert_eq!(hashes.fold(0, |all, hash| all ^ hash), HASHES_OF_VERSION_6);
 }
 
 fn after_random_log(seed: u8, version: MachineVersion) -> StateMachine {

@@ -1,8 +1,8 @@
 use quorate_core::HeldLeases;
 
 use super::*;
-use crate::groups::NodeReport;
 use crate::groups::wire::Frame;
+use crate::groups::{NodeReport, Room};
 
 /// Nodes of two releases exchange these payloads during an upgrade, so a line is never changed. Each line has a type,
 /// a list of its values in JSON, and that list on the wire.
@@ -11,6 +11,7 @@ fn the_payloads_of_each_release_are_read_and_written() {
     let samples = [
         include_str!("../samples/payloads_v3.tsv"),
         include_str!("../samples/payloads_v5.tsv"),
+        include_str!("../samples/payloads_v6.tsv"),
     ];
     for line in samples.into_iter().flat_map(str::lines) {
         let [name, json, hex] = Vec::from_iter(line.split('\t'))[..] else {
@@ -20,6 +21,9 @@ fn the_payloads_of_each_release_are_read_and_written() {
             "Request" => check_requests,
             "RequestWithGrant" => check::<Request>,
             "Chunks" => check::<Option<StoredSlice>>,
+            "Backlogs" => check::<Option<Vec<Backlog>>>,
+            "Refusal" => check::<(bool, Option<Rejection>)>,
+            "Room" => check::<Room>,
             "Response" => check::<Result<Bytes, Refusal>>,
             "NodeReport" => check::<NodeReport>,
             "Frame" => check::<Frame>,

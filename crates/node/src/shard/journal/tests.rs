@@ -240,6 +240,20 @@ fn the_sample_of_an_unroutable_message_is_read_and_written() {
     check_sample(include_str!("samples/chunk_v1_unroutable.hex"), &entries);
 }
 
+#[test]
+fn the_sample_of_a_replacement_and_a_cancel_is_read_and_written() {
+    let successor = id(10, 0);
+    let dedup_id = "order 7".to_owned();
+    let events = vec![
+        event(id(8, 0), 1, Change::Replaced { successor }),
+        event(successor, 1, Change::Cancel { dedup_id }),
+    ];
+    check_sample(
+        include_str!("samples/chunk_v1_replaced.hex"),
+        &[(10, Timestamp(1_000), events)],
+    );
+}
+
 fn check_sample(sample: &str, entries: &[Entry]) {
     let sample: Vec<u8> = sample
         .split_whitespace()

@@ -75,6 +75,17 @@ fn the_ttls_of_a_deep_queue_are_extended_over_several_entries() {
     assert_eq!(log.broker.next_deadline(), Some(Timestamp(expires_at)));
 }
 
+/// A sample would be large, so this has the digest of the snapshot that release 0.6.0 writes.
+#[test]
+fn an_unfinished_extension_is_written_as_it_was() {
+    let mut log = deep_queue(MachineVersion::V6, 2);
+    pause_for(&mut log, 500);
+    let image = support::image(&log.broker);
+    assert_eq!(xxhash_rust::xxh3::xxh3_64(&image), 12_046_704_660_957_183_664);
+    assert_eq!(support::image(&support::restored(&log.broker)), image);
+    assert!(finish_work(&mut log) > 0);
+}
+
 /// Version 5 extends all TTLs at once. The pauses outlast the TTL, so all deadlines are suspended and overdue.
 #[test]
 fn an_unfinished_extension_behaves_as_a_finished_one() {

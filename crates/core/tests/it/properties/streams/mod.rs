@@ -31,6 +31,8 @@ const SEEDS: u8 = 12;
 const STEPS: usize = 300;
 /// The state hashes of the first 3 seeds, combined, as release 0.5.0 computes them.
 const HASHES_OF_VERSION_5: u128 = 160_083_495_560_404_367_937_196_016_336_109_012_029;
+/// The same of release 0.6.0.
+const HASHES_OF_VERSION_6: u128 = 204_927_982_602_966_360_091_102_302_795_642_070_344;
 /// The routing key of all messages and bindings.
 const KEY: &str = "key";
 const ROOT: ShardId = ShardId::ROOT;
@@ -64,13 +66,22 @@ fn streams_and_histories_hold_what_the_model_holds() {
 
 #[test]
 fn streams_and_histories_of_machine_version_5_give_the_released_state_hashes() {
+    assert_eq!(state_hashes(MachineVersion::V5), HASHES_OF_VERSION_5);
+}
+
+#[test]
+fn streams_and_histories_of_machine_version_6_give_the_released_state_hashes() {
+    assert_eq!(state_hashes(MachineVersion::V6), HASHES_OF_VERSION_6);
+}
+
+fn state_hashes(version: MachineVersion) -> u128 {
     let (mut seen, mut hashes) = (BTreeMap::new(), 0);
     for seed in 0..3 {
-        let mut run = RandomLog::new(seed, MachineVersion::V5, &mut seen);
+        let mut run = RandomLog::new(seed, version, &mut seen);
         (0..STEPS).for_each(|_| run.step());
         hashes ^= run.log.broker.state_hash();
     }
-    assert_eq!(hashes, HASHES_OF_VERSION_5);
+    hashes
 }
 
 struct RandomLog<'a> {
