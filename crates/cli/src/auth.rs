@@ -18,13 +18,13 @@ pub struct AuthArgs {
 
 #[derive(Debug, Subcommand)]
 enum AuthCommand {
-    /// Enforce logins and permissions on all nodes, and disable guest. Requires an admin with a password
+    /// Require logins on all nodes, also on loopback and with --open, and disable guest. Requires an admin with a password
     #[command(after_help = "Example:\n  quorate auth enable")]
     Enable,
-    /// Stop enforcing logins and permissions: every client has full access
+    /// Stop requiring logins: a client without one has full access. Nodes on a network need --open first
     #[command(after_help = "Example:\n  quorate auth disable --user alice")]
     Disable,
-    /// Show whether logins and permissions are enforced
+    /// Show whether clients need a login
     #[command(after_help = "Example:\n  quorate auth status")]
     Status,
 }

@@ -44,6 +44,7 @@ mod binding;
 mod body;
 mod browse;
 mod cluster;
+mod cluster_secret;
 mod connections;
 mod consume;
 mod cron;
@@ -96,6 +97,7 @@ use futures_util::future::LocalBoxFuture;
 use quorate_client::Client;
 use quorate_json as json;
 
+pub use cluster_secret::cluster_secret;
 use exit::Failure;
 pub use login::LoginOptions;
 use options::Context;

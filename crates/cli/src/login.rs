@@ -8,6 +8,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use quorate_client::{Builder, Tls};
 
+use crate::cluster_secret;
 use crate::input::read_secret;
 
 const HEADING: &str = "Login and TLS";
@@ -33,6 +34,10 @@ pub struct LoginOptions {
     /// Read the token from the first line of this file, and again when that token has ended
     #[arg(long, visible_alias = "token-file", env = "QUORATE_API_TOKEN_FILE", value_name = "FILE", global = true, help_heading = HEADING)]
     api_token_file: Option<PathBuf>,
+    /// Log in as the operator, who has all rights, with the cluster secret in this file or in QUORATE_CLUSTER_SECRET, unless a user or a
+    /// token is given
+    #[arg(long, env = "QUORATE_CLUSTER_SECRET_FILE", value_name = "FILE", global = true, help_heading = HEADING)]
+    cluster_secret_file: Option<PathBuf>,
     /// Use TLS, and trust this CA. An endpoint https://HOST:PORT uses the system's CAs instead
     #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE", global = true, help_heading = HEADING)]
     tls_ca: Option<PathBuf>,
@@ -50,13 +55,19 @@ struct GivenFlags {
     user: bool,
     api_token: bool,
     api_token_file: bool,
+    cluster_secret_file: bool,
 }
 
 impl LoginOptions {
     /// Whether any of them names a login or a certificate.
     #[must_use]
     pub fn is_given(&self) -> bool {
-        let files = [&self.api_token_file, &self.tls_ca, &self.tls_cert];
+        let files = [
+            &self.api_token_file,
+            &self.cluster_secret_file,
+            &self.tls_ca,
+            &self.tls_cert,
+        ];
         self.user.is_some() || self.api_token.is_some() || files.iter().any(|file| file.is_some())
     }
 
@@ -73,6 +84,9 @@ impl LoginOptions {
         let is_file_a_flag = self.flags.api_token_file;
         let is_token_a_flag = self.flags.api_token;
         let is_user_a_flag = self.flags.user || self.password.is_some();
+        if self.flags.cluster_secret_file && !(is_user_a_flag || is_token_a_flag || is_file_a_flag) {
+            return self.with_cluster_secret(client);
+        }
         let user = self
             .user
             .as_deref()
@@ -97,7 +111,7 @@ impl LoginOptions {
             return Err("--password needs --user".to_owned());
         }
         let Some(token) = secret(api_token.clone(), self.api_token_file.as_deref())? else {
-            return Ok(client);
+            return self.with_cluster_secret(client);
         };
         Ok(match &self.api_token_file {
             // A pipe can be read only once.
@@ -105,6 +119,14 @@ impl LoginOptions {
                 with_token_file(client, token, file.clone())
             }
             _ => client.api_token(&token),
+        })
+    }
+
+    /// Without a cluster secret, the client stays as it is.
+    fn with_cluster_secret(&self, client: Builder) -> Result<Builder, String> {
+        Ok(match cluster_secret(self.cluster_secret_file.as_deref())? {
+            Some(secret) => client.api_token(&secret.operator_token()),
+            None => client,
         })
     }
 
@@ -139,6 +161,7 @@ impl FromArgMatches for GivenFlags {
             user: is_flag("user"),
             api_token: is_flag("api_token"),
             api_token_file: is_flag("api_token_file"),
+            cluster_secret_file: is_flag("cluster_secret_file"),
         })
     }
 

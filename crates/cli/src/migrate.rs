@@ -37,12 +37,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::ImportReport;
+use quorate_client::{ImportReport, Reason};
 
 use self::address::Address;
 use self::report::Report;
 use self::selection::{QueuePattern, Selection};
-use self::source::Source;
+use self::source::{Login, Source};
 use self::transfer::Transfer;
 use crate::definitions::{REQUEST_BYTES_MAX, import_text};
 use crate::exit::Failure;
@@ -52,7 +52,7 @@ use crate::options::{Context, Options};
 const FAILED_FOR: Duration = Duration::from_secs(30);
 
 /// Arguments of `migrate`.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(after_help = "\
 Without --vhost it moves all vhosts. Without --timeout it waits 30s for a broker that does not answer.
 It exits with 1 if a message stays on RabbitMQ or cannot be counted, or a definition is skipped, and is safe to run again.
@@ -127,6 +127,8 @@ pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Fail
         source.close_idle().await;
         return report.finish();
     }
+    let args = with_imported_login(args.clone(), &source, &root).await;
+    let root = in_vhost(&args.options, "/")?;
     let queues = report.without_immovable(queues);
     if args.dry_run {
         check::backlog(&args.options, &root, &selection, queues, &mut report).await?;
@@ -136,6 +138,16 @@ pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Fail
             .await?;
     }
     report.finish()
+}
+
+/// Imported users require logins. A command that began without one goes on as the administrator whose definitions it has read.
+async fn with_imported_login(mut args: MigrateArgs, source: &Source, root: &Context) -> MigrateArgs {
+    let asked = root.client.describe_access().await;
+    if asked.is_err_and(|error| error.reason() == Some(Reason::LoginRefused)) {
+        let Login { user, password } = source.management_login.clone();
+        (args.options.login.user, args.options.login.password) = (Some(user), Some(password));
+    }
+    args
 }
 
 fn in_vhost(options: &Options, vhost: &str) -> Result<Context, Failure> {

@@ -122,8 +122,8 @@ impl NodeDetails {
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeFinding {
     /// `stalled`, `stuck-disk`, `broken-link`, `repeated-elections`, `slow-disk`, `clock-offset`, `certificate-expiry`,
-    /// `certificate-refused`, `dropped-log-lines`, `superseded-copy`, `issuer-unavailable`, `history-trimmed`, `limit-near`
-    /// or `too-few-voters`. Later releases may add kinds.
+    /// `certificate-refused`, `dropped-log-lines`, `superseded-copy`, `issuer-unavailable`, `history-trimmed`, `limit-near`,
+    /// `secret-pending` or `too-few-voters`. Later releases may add kinds.
     pub kind: String,
     /// What is wrong, as the words that follow the node's name.
     pub problem: String,

@@ -64,8 +64,8 @@ pub use error::{BrokerError, Class, Reason};
 pub use groups::{SUPERSEDED_PREFIX, UNUSED_PREFIX};
 pub use node::{Failure, Node, StartError};
 pub use quorate_raft::{
-    Backup, BackupSection, ENGINE_LOG_FILTER, LogEngine, OpenError, RESTORE_FILE, Recovery, StoredGroup,
-    Survivors, panic_is_caught, restore,
+    Backup, BackupSection, ENGINE_LOG_FILTER, LogEngine, OpenError, RESTORE_FILE, Recovery, Stage,
+    StoredGroup, Survivors, Transition, panic_is_caught, restore,
 };
 
 pub use controllers::watermarks::memory_limit;

@@ -54,6 +54,7 @@
 //! | `revisions` | keeps a shard from getting ahead of the root's definitions |
 //! | `stored` | reads a directory that no node runs |
 //! | `standby` | finds the learners that are standbys, and measures their lag |
+//! | `transition` | the time in which a cluster of release 0.6.0 gets its secret |
 //! | `erased` | the pointer that keeps the handles cheap to compile |
 //!
 //! # Replaceable environment
@@ -133,6 +134,7 @@ mod stored;
 mod superseded;
 mod survey;
 mod time;
+mod transition;
 pub mod transport;
 pub mod types;
 mod versions;
@@ -166,6 +168,7 @@ pub use status::{Alarm, MemberStatus, Role, Status};
 pub use stored::StoredGroup;
 pub use superseded::FormerMember;
 pub use time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};
+pub use transition::{Stage, Transition};
 pub use transport::Transport;
 
 /// The `tracing` target of the lines about failed logins and administrative changes.

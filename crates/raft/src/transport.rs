@@ -24,6 +24,7 @@ use tonic::transport::server::Connected;
 
 use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::network::traffic::{Traffic, Watched};
+use crate::transition::Transition;
 
 /// The most bytes that a socket holds before it has sent them. Its writes then follow the link, which shows that a transfer moves, and
 /// a small request does not wait behind megabytes.
@@ -45,6 +46,14 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     fn is_certificate_expired(&self) -> bool {
         false
     }
+    /// Succeeds if the node at a `host:port` has a node certificate or this node's newest secret, or if this node asks for neither.
+    fn prove(&self, _address: &str) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+    /// None if no node of this network can have an older release.
+    fn transition(&self) -> Option<&Transition> {
+        None
+    }
 }
 
 /// The result of [`Transport::listen`]. Dropping it stops listening.
@@ -56,7 +65,10 @@ pub struct Listener {
 }
 
 /// A reliable stream of bytes in both directions.
-pub struct Connection(Box<dyn Stream>);
+pub struct Connection {
+    stream: Box<dyn Stream>,
+    is_allowed: Option<Box<dyn Fn() -> bool + Send>>,
+}
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -65,7 +77,26 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 impl Connection {
     /// Over any stream.
     pub fn new(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Self {
-        Self(Box::new(stream))
+        Self {
+            stream: Box::new(stream),
+            is_allowed: None,
+        }
+    }
+
+    /// Reads and writes fail once `is_allowed` returns false.
+    #[must_use]
+    pub fn only_while(self, is_allowed: impl Fn() -> bool + Send + 'static) -> Self {
+        Self {
+            is_allowed: Some(Box::new(is_allowed)),
+            ..self
+        }
+    }
+
+    fn allowed_stream(&mut self) -> io::Result<Pin<&mut Box<dyn Stream>>> {
+        match self.is_allowed.as_ref().is_none_or(|is_allowed| is_allowed()) {
+            true => Ok(Pin::new(&mut self.stream)),
+            false => Err(io::ErrorKind::ConnectionAborted.into()),
+        }
     }
 }
 
@@ -75,21 +106,21 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(cx, buffer)
+        self.allowed_stream()?.poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, bytes)
+        self.allowed_stream()?.poll_write(cx, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(cx)
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
@@ -97,11 +128,11 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(cx, slices)
+        self.allowed_stream()?.poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.0.is_write_vectored()
+        self.stream.is_write_vectored()
     }
 }
 

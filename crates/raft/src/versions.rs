@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::error::{MembershipError, UpgradeBlocked};
 use crate::membership::Membership;
 use crate::reads;
+use crate::transition::Transition;
 
 pub(crate) struct Versions {
     /// The newest version that this node agrees to.
@@ -54,8 +55,11 @@ impl Membership {
         let mut required = self.versions.required.lock().await;
         let too_old = |label: &str, max| format!("node {label} supports versions up to {max}");
         let mut reasons = Vec::new();
+        let label = format!("{} ({})", self.identity.member.name, self.identity.node_id);
+        let mut holds = Vec::from_iter(
+            (self.pool.transport().transition().and_then(Transition::hold)).map(|hold| (label.clone(), hold)),
+        );
         if self.versions.own_max < version {
-            let label = format!("{} ({})", self.identity.member.name, self.identity.node_id);
             reasons.push(too_old(&label, self.versions.own_max));
         } else if self.version_max() < version {
             reasons.push(format!("the root has version {}", self.version_max()));
@@ -66,6 +70,14 @@ impl Membership {
                 Some(range) => reasons.push(too_old(&peer.label(), *range.end())),
                 None => reasons.push(format!("node {} does not answer", peer.label())),
             }
+            let hold = peer.hello.as_ref().map(|hello| hello.transition_hold.clone());
+            holds.extend(
+                hold.filter(|hold| !hold.is_empty())
+                    .map(|hold| (peer.label(), hold)),
+            );
+        }
+        if version == Transition::ENDS_AT && self.identity.shard == ShardId::ROOT {
+            reasons.extend(holds.iter().map(|(label, hold)| format!("node {label} {hold}")));
         }
         if !reasons.is_empty() {
             return Err(UpgradeBlocked { version, reasons });

@@ -11,6 +11,7 @@ use quorate_load::bench::BenchArgs;
 use quorate_load::disk_space;
 use quorate_test_cluster::Cluster;
 
+use crate::cluster_secret::SecretCommand;
 use crate::completions::{CompletionsArgs, ManArgs};
 use crate::config::ServeArgs;
 use crate::demo::DemoArgs;
@@ -46,6 +47,9 @@ pub(crate) enum Command {
         #[command(flatten)]
         login: Box<LoginOptions>,
     },
+    /// Create the secret that the nodes of a cluster share
+    #[command(subcommand)]
+    Secret(SecretCommand),
     /// Create TLS certificates for a cluster and its clients
     #[command(subcommand)]
     Tls(TlsCommand),
@@ -93,7 +97,16 @@ fn exit_with(error: &clap::Error) -> ! {
 /// The help group of this crate's commands.
 const NODE_COMMANDS: (&str, &[&str]) = (
     "Run nodes",
-    &["serve", "dev", "demo", "bench", "tls", "verify-backup", "salvage"],
+    &[
+        "serve",
+        "dev",
+        "demo",
+        "bench",
+        "secret",
+        "tls",
+        "verify-backup",
+        "salvage",
+    ],
 );
 
 const SHELL_COMMANDS: (&str, &[&str]) = ("Shell", &["completions", "man"]);

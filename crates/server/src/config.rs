@@ -16,9 +16,11 @@ use quorate_gateway_http::RabbitmqMetrics;
 use quorate_gateway_web::Sites;
 use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
+use quorate_node::config::{Exposure, Logins};
 use quorate_node::listener::{PeerTransport, Proxies};
-use quorate_node::tls::{Port, Tls, TlsSettings, Usage};
+use quorate_node::tls::{ClusterSecrets, Port, Tls, TlsSettings, Usage};
 use quorate_node::types::{MachineVersion, Millis, QueueType, SPAN_MAX, Secret, UserName};
+use quorate_tls::ClusterSecret;
 use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address, items, text};
 use serde::Deserialize as _;
 
@@ -28,9 +30,9 @@ use crate::first_user::FirstUser;
 use crate::gateways::Endpoint;
 use crate::protocols::PROTOCOLS;
 use crate::rabbitmq::{self, CONFIG_DIR, Translated, Variables};
-use crate::recovery;
 use crate::settings::{Overrides, Settings, host_name};
 use crate::telemetry::LogFormat;
+use crate::{cluster_secret, first_user, recovery};
 
 /// A smaller journal keeps so few chunks that most traces find nothing.
 const JOURNAL_BYTES_MIN: u64 = 1 << 20;
@@ -139,8 +141,11 @@ pub(crate) struct Config {
     pub(crate) web_sites: Sites,
     pub(crate) proxies: Proxies,
     tls_settings: Option<TlsSettings>,
-    /// Set by [`load_certificates`](Self::load_certificates).
+    /// Set by [`load_keys`](Self::load_keys), like `secrets`.
     pub(crate) tls: Option<Tls>,
+    pub(crate) secrets: ClusterSecrets,
+    /// The node refuses anonymous clients only because it can be reached from a network.
+    pub(crate) closes_unasked: bool,
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
     pub(crate) first_user: Option<FirstUser>,
     /// The setting `require-login`.
@@ -296,7 +301,7 @@ impl Config {
             node.limits.metrics_queues_max = max as usize;
         }
         if known(settings.standalone, "standalone")? {
-            // The peer port needs no login, and no other host could use this address.
+            // No other host could use this address.
             if settings.rabbitmq_defaults == Some(true)
                 && bind.is_unspecified()
                 && let Some(advertised) = node
@@ -343,6 +348,25 @@ impl Config {
             (true, None) => translated.first_user,
             (false, name) => FirstUser::admin(name)?,
         };
+        let has_proxies = settings
+            .proxy_protocol_from
+            .as_ref()
+            .is_some_and(|list| !list.is_empty());
+        let mut addresses = translated.endpoints.iter().filter_map(|it| it.ip).chain([bind]);
+        node.logins = Logins {
+            exposure: match settings.open {
+                Some(true) => Exposure::Open,
+                _ if has_proxies || addresses.any(|ip| !ip.to_canonical().is_loopback()) => Exposure::Closed,
+                _ => Exposure::Loopback,
+            },
+            admits_guest: is_rabbitmq && node.requires_login,
+            ..Logins::default()
+        };
+        let adds_admin = first_user.is_some() && first_user::is_first_start(&node.data_dir);
+        let closes_unasked = node.logins.exposure == Exposure::Closed
+            && settings.open.is_none()
+            && !is_rabbitmq
+            && !adds_admin;
         let mut definitions =
             Definitions::read(settings.definitions.as_deref().unwrap_or_default()).map_err(Fatal::usage)?;
         definitions.is_always_imported = translated.always_imports;
@@ -395,6 +419,8 @@ impl Config {
                 .or_else(|problem| refuse("proxy-protocol-from", problem))?,
             tls_settings: tls_settings(&settings, peer_host)?,
             tls: None,
+            secrets: ClusterSecrets::default(),
+            closes_unasked,
             reset_admin: None,
             first_user,
             require_login: settings.require_login,
@@ -415,8 +441,8 @@ impl Config {
         })
     }
 
-    /// Reads the files of TLS, if it is on.
-    pub(crate) fn load_certificates(&mut self) -> Result<(), Fatal> {
+    /// Reads the files of TLS and the cluster secret. It writes nothing.
+    pub(crate) fn load_keys(&mut self) -> Result<(), Fatal> {
         self.tls = self
             .tls_settings
             .clone()
@@ -427,6 +453,23 @@ impl Config {
             let loaded = endpoint.tls.clone().map(Tls::load).transpose();
             endpoint.loaded_tls = loaded.map_err(Fatal::usage)?;
         }
+        let configured = quorate_cli::cluster_secret(self.settings.cluster_secret_file.as_deref());
+        let mut secrets = cluster_secret::with_kept(configured.map_err(Fatal::usage)?, self.data())?;
+        let peer_ip = self.node.peer_listen.ip();
+        if secrets.is_empty() && !peer_ip.to_canonical().is_loopback() {
+            match &self.tls_settings {
+                _ if self.node.is_standalone => secrets.push(ClusterSecret::generate()),
+                Some(tls) if !tls.optional.contains(&Port::Peer) => {}
+                Some(_) => {
+                    return refuse(
+                        "tls-optional",
+                        format!("remove `peer`, or else: {}", lacks_secret(peer_ip)),
+                    );
+                }
+                None => return refuse("cluster-secret-file", lacks_secret(peer_ip)),
+            }
+        }
+        self.secrets = ClusterSecrets::new(secrets, self.tls.as_ref());
         Ok(())
     }
 
@@ -448,7 +491,11 @@ impl Config {
         Ok(quorate_node::Config {
             client_advertise,
             audit,
-            transport: Arc::new(PeerTransport::new(self.tls.clone(), &self.node.peer_dial)),
+            transport: Arc::new(PeerTransport::new(
+                self.tls.clone(),
+                &self.secrets,
+                &self.node.peer_dial,
+            )),
             ..self.node.clone()
         })
     }
@@ -472,6 +519,15 @@ impl Config {
     pub(crate) fn to_toml(&self) -> String {
         toml::to_string_pretty(&self.settings).expect("all settings can be written as TOML")
     }
+}
+
+fn lacks_secret(bind: IpAddr) -> String {
+    format!(
+        "a node that listens on {bind} needs the cluster's secret, so that no stranger can join.
+  On one machine, run:    quorate secret new cluster.secret
+  Copy that file to every node, and start each with:    --cluster-secret-file cluster.secret
+See docs/first-cluster.md, or docs/upgrading.md for a cluster that runs"
+    )
 }
 
 fn sizes_without_unit(settings: &Settings) -> Vec<String> {

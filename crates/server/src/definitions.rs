@@ -1,20 +1,21 @@
 //! The definitions that a node imports at its start, before it serves a client.
 //!
-//! A file in the data directory has the hash of those that were imported last. A start with the same ones imports nothing,
-//! and so waits for no leader.
+//! The cluster records the hashes of those that it has imported, so a node with a new disk does not import them again. A file in the
+//! data directory has the hash of the node's last start. A start with the same definitions waits for no leader.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 
-use quorate_node::Broker;
+use quorate_node::broker::SetupStep;
 use quorate_node::types::{Secret, VhostName};
+use quorate_node::{Broker, Transition};
 use quorate_rabbitmq::definitions::{Report, import};
 use serde::Deserialize;
 use tracing::{error, info, warn};
 
 use crate::exit::Fatal;
-use crate::first_user::{retry, store_marker};
-use crate::text_file;
+use crate::first_user::{record, retry, wait_if};
+use crate::{marker, text_file};
 
 const HASH_FILE: &str = "DEFINITIONS_IMPORTED";
 
@@ -63,30 +64,69 @@ impl Definitions {
         Ok(all)
     }
 
-    /// With `is_strict`, a definition that is skipped is an error. Otherwise it is logged, and tried again at the next start.
-    pub(crate) async fn import(&self, broker: &Broker, data: &Path, is_strict: bool) -> Result<(), Fatal> {
-        // A release with another hash function imports them once more.
-        let mut hasher = DefaultHasher::new();
-        self.files.iter().for_each(|(_, text)| text.0.hash(&mut hasher));
-        let (hash, hash_file) = (hasher.finish().to_string(), data.join(HASH_FILE));
-        let known = tokio::fs::read_to_string(&hash_file).await;
-        let is_unchanged = known.is_ok_and(|known| known == hash);
-        if self.files.is_empty() || (is_unchanged && !self.is_always_imported) {
+    /// Imports them, unless the cluster has. With `is_strict`, a definition that is skipped is an error, and otherwise logged.
+    pub(crate) async fn import(
+        &self,
+        broker: &Broker,
+        data: &Path,
+        is_strict: bool,
+        transition: &Transition,
+    ) -> Result<(), Fatal> {
+        if self.files.is_empty() {
             return Ok(());
         }
+        let (hash, hash_file) = (self.hash(), data.join(HASH_FILE));
+        // Discarded: without the file, the cluster's record decides.
+        let previous = tokio::fs::read_to_string(&hash_file).await.ok();
+        if previous.as_ref() == Some(&hash) && !self.is_always_imported {
+            // An older release has left no record in the cluster.
+            record(broker, SetupStep::Definitions, hash, false);
+            return Ok(());
+        }
+        broker.caught_up_once().await;
+        let imported = broker.setup_record(SetupStep::Definitions);
+        let is_imported = match previous {
+            // The files have changed, perhaps back to earlier ones.
+            Some(_) => imported.last() == Some(&hash),
+            // The node may have replaced a member of an older release, which has imported them.
+            None if imported.is_empty() && transition.is_running() => {
+                warn!(
+                    "the definitions are not imported during an upgrade; if they are new, run `quorate definitions import`"
+                );
+                true
+            }
+            None => imported.contains(&hash),
+        };
+        let imports = self.is_always_imported || !is_imported;
+        if imports {
+            self.import_files(broker, is_strict).await?;
+            broker.catch_up_if_possible().await;
+        }
+        wait_if(
+            true,
+            record(broker, SetupStep::Definitions, hash.clone(), imports),
+        )
+        .await;
+        marker::store(hash_file, hash).await
+    }
+
+    /// It is stored, so a test holds its value.
+    fn hash(&self) -> String {
+        let mut hasher = DefaultHasher::new();
+        self.files.iter().for_each(|(_, text)| text.0.hash(&mut hasher));
+        hasher.finish().to_string()
+    }
+
+    async fn import_files(&self, broker: &Broker, is_strict: bool) -> Result<(), Fatal> {
         // A dry run of a later file would miss what the earlier ones define.
         if is_strict && let [(path, text)] = &self.files[..] {
             check_complete(path, &import_file(broker, path, &text.0, true).await?)?;
         }
-        let mut is_complete = true;
         for (path, text) in &self.files {
             let report = import_file(broker, path, &text.0, false).await?;
             match check_complete(path, &report) {
                 Err(skipped) if is_strict => return Err(skipped),
-                Err(skipped) => {
-                    error!("{skipped}");
-                    is_complete = false;
-                }
+                Err(skipped) => error!("{skipped}"),
                 Ok(()) => {
                     info!(file = %path.display(), "definitions imported");
                     for note in &report.notes {
@@ -95,7 +135,7 @@ impl Definitions {
                 }
             }
         }
-        store_marker(hash_file, if is_complete { hash } else { String::new() }).await
+        Ok(())
     }
 }
 
@@ -117,4 +157,22 @@ fn check_complete(path: &Path, report: &Report) -> Result<(), Fatal> {
         path.display(),
         String::from_iter(notes)
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With another hash, every node would import its files again, and so bring back deleted users.
+    #[test]
+    fn the_hash_is_that_of_release_0_6_0() {
+        let definitions = Definitions {
+            files: vec![(
+                PathBuf::new(),
+                Secret(r#"{"vhosts":[{"name":"shop"}]}"#.to_owned()),
+            )],
+            ..Definitions::default()
+        };
+        assert_eq!(definitions.hash(), "514501773273523650");
+    }
 }

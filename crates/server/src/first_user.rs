@@ -1,36 +1,33 @@
 //! The first user: the administrator of `--initial-admin`, or the default user and vhost of `--rabbitmq-defaults`.
 //!
-//! The node serves no client until they and the [definitions](crate::definitions) are in force. A file in the data directory
-//! then records that, so later starts create no user, and a first start that was interrupted is repeated. The nodes of a
-//! cluster may all do this at once, and an empty node repeats it, so `--initial-admin` never changes a user that exists.
+//! The node serves no client until they and the [definitions](crate::definitions) are in force. The cluster records that, so a
+//! node with a new disk creates no user. A file in the data directory lets later starts go on without a leader. The nodes of a new
+//! cluster may all do this at once, so `--initial-admin` never changes a user that exists.
 
 use std::env::{self, VarError};
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_node::access::check_user_name;
-use quorate_node::broker::IssuerRequest;
+use quorate_node::broker::{IssuerRequest, SetupStep};
 use quorate_node::types::{
     DEFAULT_QUEUE_TYPE, GUEST, IssuerName, LoginRule, MachineVersion, Permissions, Role, Secret, UserName,
     VhostName,
 };
 use quorate_node::{Broker, BrokerError, Reason};
+use tokio::task::JoinHandle;
 
 use crate::config::Config;
-use crate::exit::{Exit, Fatal};
-use crate::output;
+use crate::exit::Fatal;
 use crate::rabbitmq::ConfiguredIssuer;
+use crate::{marker, output};
 
 /// Testcontainers waits for the first three words, which RabbitMQ logs.
 const STARTED: &str = "Server startup complete; Quorate accepts clients.";
 
 const ADMIN_PASSWORD: &str = "QUORATE_INITIAL_ADMIN_PASSWORD";
 const MARKER_FILE: &str = "DEFAULTS_APPLIED";
-/// Keeps logins required when the password that was the reason is no longer configured.
-const LOGIN_MARKER_FILE: &str = "LOGIN_REQUIRED";
 /// `default_queue_type` was `quorum` or `stream` at the last start, so a start without that removes the global parameter.
 const QUORUM_MARKER_FILE: &str = "QUORUM_DEFAULT";
 /// RabbitMQ's configuration had an issuer at the last start, so a start without one removes it.
@@ -38,9 +35,9 @@ const ISSUER_MARKER_FILE: &str = "ISSUER_CONFIGURED";
 /// The name of that issuer.
 const ISSUER: &str = "oauth2";
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// For how long a start waits until the cluster has its rule on logins, and the pause between two attempts.
-const LOGIN_RULE_WITHIN: Duration = Duration::from_secs(10);
-const LOGIN_RULE_RETRY_AFTER: Duration = Duration::from_millis(100);
+/// For how long a start waits for a change that needs a newer machine version, and the pause between two attempts.
+const REPLICATED_WITHIN: Duration = Duration::from_secs(10);
+const REPLICATE_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// What a first start creates.
 #[derive(Clone, Debug)]
@@ -62,36 +59,31 @@ pub(crate) struct DefaultUser {
 /// Returns when the first user and the definitions are in force. A later start of a cluster's node waits for no leader,
 /// unless the definitions have changed.
 pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal> {
-    let (data, broker) = (config.data(), broker.on_any_node());
+    let (data, operator) = (config.data(), broker.on_any_node().for_operator());
     let is_first = is_first_start(data);
-    if let Some(first_user) = config.first_user.as_ref().filter(|_| is_first) {
-        first_user.apply_unless_auth_is_enabled(&broker).await?;
-    }
-    if config.node.requires_login {
-        broker.require_login();
-        store_marker(data.join(LOGIN_MARKER_FILE), String::new()).await?;
+    if let Some(first_user) = &config.first_user {
+        if is_first {
+            first_user.apply_once(&operator).await?;
+        }
+        let recorded = record(&operator, SetupStep::FirstUser, "done".to_owned(), false);
+        wait_if(is_first, recorded).await;
     }
     let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
-    let operator = broker.for_operator();
     if is_rabbitmq {
         set_default_queue_type(config, &operator).await?;
         Box::pin(set_issuer(config, &operator)).await?;
     }
+    let (is_strict, transition) = (is_rabbitmq && is_first, config.secrets.transition());
     config
         .definitions
-        .import(&operator, data, is_rabbitmq && is_first)
+        .import(&operator, data, is_strict, transition)
         .await?;
     replicate_login_rule(config, &operator).await;
     if config.first_user.is_some() {
-        store_marker(data.join(MARKER_FILE), String::new()).await?;
+        marker::store(data.join(MARKER_FILE), String::new()).await?;
     }
     if let Some(FirstUser::Rabbitmq(user)) = &config.first_user {
         let has_password = user.as_ref().is_none_or(|user| user.password.0 != GUEST);
-        if has_password && !broker.is_auth_enabled().await {
-            tracing::warn!(
-                "the configured passwords do not protect this node: HTTP and gRPC need no login; set QUORATE_REQUIRE_LOGIN=true"
-            );
-        }
         let defines_guest = config.definitions.users.iter().any(|name| name == GUEST);
         if has_password
             && !defines_guest
@@ -121,7 +113,7 @@ async fn set_default_queue_type(config: &Config, operator: &Broker) -> Result<()
         );
         return Ok(());
     }
-    store_marker(marker.clone(), String::new()).await?;
+    marker::store(marker.clone(), String::new()).await?;
     let json = config.default_queue_type.map(|it| format!("\"{}\"", it.name()));
     let set = retry(|| operator.set_parameter(None, DEFAULT_QUEUE_TYPE.to_owned(), json.clone()));
     set.await.map_err(|error| invalid(DEFAULT_QUEUE_TYPE, error))?;
@@ -148,7 +140,7 @@ async fn set_issuer(config: &Config, operator: &Broker) -> Result<(), Fatal> {
             tracing::warn!("not honoured: auth_oauth2 {problem}");
         }
         ConfiguredIssuer::Present(settings) => {
-            store_marker(marker, String::new()).await?;
+            marker::store(marker, String::new()).await?;
             let set = change(IssuerRequest::Configure(settings.clone())).await;
             set.map_err(|error| invalid("auth_oauth2", error))?;
         }
@@ -163,58 +155,58 @@ async fn set_issuer(config: &Config, operator: &Broker) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Makes the cluster follow this node's settings. If that has to wait for a leader or for machine version 5, it goes on in the
-/// background, and this node enforces its own setting meanwhile.
+/// Makes the cluster follow the setting `require-login`. This node enforces it meanwhile.
 async fn replicate_login_rule(config: &Config, operator: &Broker) {
-    let has_guest =
-        matches!(&config.first_user, Some(FirstUser::Rabbitmq(Some(user))) if user.name.as_str() == GUEST);
     let rule = match config.require_login {
         Some(true) => LoginRule::Required,
-        Some(false) if config.node.is_standalone => {
-            drop(tokio::fs::remove_file(config.data().join(LOGIN_MARKER_FILE)).await);
-            LoginRule::Optional
-        }
+        Some(false) if config.node.is_standalone => LoginRule::Optional,
         // A node that joins a cluster must not end its logins.
         Some(false) => {
             return tracing::warn!(
                 "require-login=false has no effect without standalone; `quorate auth disable` ends logins"
             );
         }
-        None if has_guest => LoginRule::RequiredOnceGuestChanges,
         None => return,
     };
-    // The cluster cannot hold the rule, so only a change from before this start counts.
-    if config.node.machine_version_max < MachineVersion::V5 {
-        if rule == LoginRule::RequiredOnceGuestChanges
-            && matches!(operator.admits_default_guest().await, Ok(false))
-        {
-            operator.require_login();
-        }
-        return;
-    }
-    let operator = operator.clone();
-    let replicated = tokio::spawn(async move {
-        let set = async || {
-            operator.set_login_rule(rule).await?;
-            if rule == LoginRule::RequiredOnceGuestChanges && !operator.admits_default_guest().await? {
-                operator.set_login_rule(LoginRule::Required).await?;
+    if config.node.machine_version_max >= MachineVersion::V5 {
+        let operator = operator.clone();
+        let replicated = tokio::spawn(async move {
+            while Box::pin(operator.set_login_rule(rule)).await.is_err() {
+                tokio::time::sleep(REPLICATE_AGAIN_AFTER).await;
             }
-            Ok::<_, BrokerError>(())
-        };
-        while Box::pin(set()).await.is_err() {
-            tokio::time::sleep(LOGIN_RULE_RETRY_AFTER).await;
+        });
+        wait_if(true, replicated).await;
+    }
+}
+
+/// Adds an input to the cluster's record, as soon as there is a leader. With `is_newest`, also one that the record has.
+pub(crate) fn record(operator: &Broker, step: SetupStep, input: String, is_newest: bool) -> JoinHandle<()> {
+    let operator = operator.clone();
+    tokio::spawn(async move {
+        operator.caught_up_once().await;
+        // Global parameters need that version.
+        while operator.machine_version() < MachineVersion::V3 {
+            operator
+                .wait_for_version(MachineVersion::V3, REPLICATED_WITHIN)
+                .await;
         }
-    });
-    drop(tokio::time::timeout(LOGIN_RULE_WITHIN, replicated).await);
+        while (is_newest || !operator.setup_record(step).contains(&input))
+            && Box::pin(operator.record_setup(step, &input)).await.is_err()
+        {
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    })
+}
+
+/// Gives a change some time to finish before clients are served. It goes on in the background in any case.
+pub(crate) async fn wait_if(is_waited_for: bool, change: JoinHandle<()>) {
+    if is_waited_for {
+        drop(tokio::time::timeout(REPLICATED_WITHIN, change).await);
+    }
 }
 
 pub(crate) fn is_first_start(data: &Path) -> bool {
     !data.join(MARKER_FILE).exists()
-}
-
-/// Whether an earlier start has required logins.
-pub(crate) fn required_login(data: &Path) -> bool {
-    data.join(LOGIN_MARKER_FILE).exists()
 }
 
 impl FirstUser {
@@ -252,7 +244,7 @@ impl FirstUser {
     }
 
     /// Authentication needs an administrator other than `guest`, who could not log in with it.
-    pub(crate) fn enables_auth(&self) -> bool {
+    fn enables_auth(&self) -> bool {
         match self {
             Self::Admin(..) => true,
             Self::Rabbitmq(user) => user
@@ -261,24 +253,24 @@ impl FirstUser {
         }
     }
 
-    async fn apply_unless_auth_is_enabled(&self, broker: &Broker) -> Result<(), Fatal> {
-        while !broker.is_auth_enabled().await {
-            match retry(|| self.apply(broker)).await {
-                Ok(()) if !self.enables_auth() => break,
-                // This node's own state may still lack the change, or that of a faster node.
-                Ok(()) => {}
-                Err(error) if error.reason() == Reason::LoginRefused => {}
-                Err(error) if matches!(self, Self::Admin(..)) => return Err(invalid("initial-admin", error)),
-                Err(error) => return Err(invalid("rabbitmq-defaults", error)),
-            }
-            if !broker.is_auth_enabled().await {
-                tokio::time::sleep(RETRY_AFTER).await;
-            }
+    async fn apply_once(&self, operator: &Broker) -> Result<(), Fatal> {
+        operator.caught_up_once().await;
+        if operator.cluster_requires_logins() || !operator.setup_record(SetupStep::FirstUser).is_empty() {
+            return Ok(());
         }
+        let setting = match self {
+            Self::Admin(..) => "initial-admin",
+            Self::Rabbitmq(_) => "rabbitmq-defaults",
+        };
+        retry(|| self.apply(operator))
+            .await
+            .map_err(|error| invalid(setting, error))?;
+        // The leader may be another node, and this one must not serve a client before it has the change.
+        operator.catch_up_if_possible().await;
         Ok(())
     }
 
-    /// Every step can be repeated. Authentication comes last, because it locks this anonymous handle out.
+    /// Every step can be repeated. The step that requires logins comes last, because a later start takes it for the end.
     async fn apply(&self, broker: &Broker) -> Result<(), BrokerError> {
         match self {
             Self::Admin(name, password) => {
@@ -286,12 +278,12 @@ impl FirstUser {
                 unless(Reason::UserExists, added.await)?;
             }
             Self::Rabbitmq(user) => {
-                let guest = UserName::new(GUEST).expect("it is a valid name");
-                if user.as_ref().is_none_or(|user| user.name != guest) {
-                    unless(Reason::UserNotFound, broker.delete_user(None, guest).await)?;
-                }
                 if let Some(user) = user {
                     user.put(broker).await?;
+                }
+                if user.as_ref().is_none_or(|user| user.name.as_str() != GUEST) {
+                    let guest = UserName::new(GUEST).expect("it is a valid name");
+                    unless(Reason::UserNotFound, broker.delete_user(None, guest).await)?;
                 }
             }
         }
@@ -329,22 +321,6 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, BrokerError>>>(
         }
         tokio::time::sleep(RETRY_AFTER).await;
     }
-}
-
-/// [`write_marker`] on a blocking thread, so that a slow disk does not delay consensus and the probes.
-pub(crate) async fn store_marker(path: PathBuf, content: String) -> Result<(), Fatal> {
-    let written = tokio::task::spawn_blocking(move || write_marker(&path, &content)).await;
-    written.map_err(|error| Fatal::new(Exit::Node, error.to_string()))?
-}
-
-/// Writes a file in the data directory durably.
-pub(crate) fn write_marker(path: &Path, content: &str) -> Result<(), Fatal> {
-    let written = File::create(path).and_then(|mut file| {
-        file.write_all(content.as_bytes())?;
-        file.sync_all()?;
-        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
-    });
-    written.map_err(|error| Fatal::new(Exit::Storage, format!("write {}: {error}", path.display())))
 }
 
 pub(crate) fn user_name(setting: &str, text: &str) -> Result<UserName, String> {

@@ -30,7 +30,7 @@ pub(crate) struct Endpoint {
     pub(crate) ip: Option<IpAddr>,
     /// None is the node's TLS, if it has any.
     pub(crate) tls: Option<TlsSettings>,
-    /// Set by [`Config::load_certificates`].
+    /// Set by [`Config::load_keys`].
     pub(crate) loaded_tls: Option<Tls>,
 }
 

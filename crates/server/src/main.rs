@@ -13,6 +13,7 @@ use tracing::info;
 mod allocator;
 mod arguments;
 mod build_info;
+mod cluster_secret;
 mod commands;
 mod completions;
 mod config;
@@ -25,6 +26,7 @@ mod first_user;
 mod gateways;
 mod hyphens;
 mod log_engine;
+mod marker;
 mod output;
 mod protocols;
 mod rabbitmq;
@@ -38,6 +40,7 @@ mod signals;
 mod telemetry;
 mod text_file;
 mod tls_init;
+mod transition;
 
 use commands::{Cli, Command};
 use config::{Config, ServeArgs};
@@ -70,6 +73,7 @@ fn run_command() -> ExitCode {
             Err(fatal) => exit::report(Err(fatal)),
         },
         Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
+        Command::Secret(command) => exit::report(cluster_secret::run(command)),
         Command::Tls(command) => exit::report(tls_init::run(command)),
         Command::VerifyBackup(args) => exit::report(recovery::verify(&args)),
         Command::Salvage(args) => {
@@ -104,7 +108,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     if print_config {
         // Only a warning, because a file may be checked on another machine than its node.
         let unusable = config
-            .load_certificates()
+            .load_keys()
             .err()
             .map(|fatal| format!("a start would fail here: {fatal}"));
         config.warnings.extend(unusable);
@@ -119,7 +123,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     for warning in &config.warnings {
         tracing::warn!("{warning}");
     }
-    config.load_certificates()?;
+    config.load_keys()?;
     // Before the signals are caught, so that Ctrl-C ends the wait for a pipe.
     let backup = config.prepare_recovery()?;
     Ok(runtime::run(config.threads, async {
@@ -136,7 +140,9 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     // Bind before opening the data, so that a second node started by mistake fails here.
     let listeners = Listeners::bind(&config).await?;
     let (client, http, others) = listeners.addresses();
-    let node = Node::start(config.node(client)?)
+    let transition = config.secrets.transition();
+    transition::begin_for_older_data(&config, transition);
+    let node = Node::start_with_secrets(config.node(client)?, config.secrets.clone())
         .await
         .map_err(|error| backup.not_started(config.data(), &error))?;
     drop(backup);
@@ -144,6 +150,9 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     if let Ok(failure) = tokio::time::timeout(std::time::Duration::ZERO, node.failed()).await {
         return Err(recovery::stopped(&config, node, failure).await);
     }
+    let broker = node.broker();
+    transition::record_start(config.data(), transition, &broker).await?;
+    cluster_secret::keep(&config.secrets.all(), config.data()).await?;
     let ready = Ready {
         pid: std::process::id(),
         client,
@@ -158,7 +167,6 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
             .map_err(|error| Fatal::usage(format!("ready-file {}: {error}", path.display())))?;
     }
     info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
-    let broker = node.broker();
     if let Some(&address) = ready.others.get(protocols::Protocol::Control.row().name) {
         let (pid, token) = (ready.pid, broker.operator_token().0);
         let control = Control { pid, address, token };
@@ -168,9 +176,15 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     // Probes are answered while the first user waits for a leader.
     let (mut gateways, for_clients) = listeners.serve_health(&broker);
     let _security = security::start(&config, &node, hangups);
+    let mut closing = Box::pin(security::close_peer_port(&config, &broker));
+    let set_up = async {
+        transition::before_clients(&config, transition, &broker).await?;
+        first_user::set_up(&config, &broker).await
+    };
     tokio::select! {
         biased;
-        set_up = Box::pin(first_user::set_up(&config, &broker)) => set_up?,
+        set_up = Box::pin(set_up) => set_up?,
+        failed = &mut closing => return Err(failed),
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         at_once = signals.at_once() => return Err(at_once),
     }
@@ -181,6 +195,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
         signal = signals.next() => signal,
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         failed = gateways.failed() => return Err(failed),
+        failed = &mut closing => return Err(failed),
     };
 
     // Shut down gracefully, within the drain timeout.

@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 use crate::exit::{self, Exit, Fatal};
-use crate::first_user::write_marker;
-use crate::output;
+use crate::{marker, output};
 
 /// Keeps a superseded node from serving again while it cannot reach the new cluster.
 const SUPERSEDED_FILE: &str = "SUPERSEDED";
@@ -156,7 +155,7 @@ pub(crate) fn finish(data: &Path) {
 pub(crate) async fn stopped(config: &Config, node: Node, failure: Failure) -> Fatal {
     match &failure {
         Failure::Superseded(_) => {
-            if let Err(error) = write_marker(&config.data().join(SUPERSEDED_FILE), &format!("{failure}\n")) {
+            if let Err(error) = marker::write(&config.data().join(SUPERSEDED_FILE), &format!("{failure}\n")) {
                 tracing::warn!(%error, "record that this node is superseded");
             }
         }

@@ -1,16 +1,18 @@
-//! Background security tasks: certificate reload, `--reset-admin`, and warnings about insecure settings.
+//! Background security tasks: certificate reload, `--reset-admin`, the end of former peer links, and notices about access.
 
 use std::time::Duration;
 
-use quorate_node::Node;
+use quorate_node::config::Exposure;
 use quorate_node::tls::{Reload, Tls};
+use quorate_node::{Broker, Node};
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tracing::{error, warn};
+use tracing::{error, info, warn};
 
 use crate::config::Config;
-use crate::first_user::{FirstUser, is_first_start};
+use crate::exit::Fatal;
+use crate::{cluster_secret, transition};
 
 /// How often the TLS files are read. They are small, and change notifications miss swapped symlinks and network file systems.
 const READ_EVERY: Duration = Duration::from_secs(1);
@@ -38,22 +40,46 @@ pub(crate) fn start(config: &Config, node: &Node, mut hangups: Signal) -> JoinSe
             }
         });
     }
-    if !config.bind.is_loopback() {
-        let (broker, bind, has_tls) = (node.broker(), config.bind, config.tls.is_some());
-        let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
-        let creates_admin = config.first_user.as_ref().is_some_and(FirstUser::enables_auth);
-        let enables_auth = config.node.requires_login || (creates_admin && is_first_start(config.data()));
-        tasks.spawn(async move {
-            if !broker.is_auth_enabled().await && !enables_auth {
-                warn!(%bind, "authentication is not enabled: every client that can reach this node has full access; see `quorate auth enable`");
-            } else if !has_tls && is_rabbitmq {
-                warn!(%bind, "passwords cross the network in plain text on the ports without TLS");
-            } else if !has_tls {
-                warn!(%bind, "TLS is off: passwords cross the network in plain text, and the peer port accepts anyone; see `quorate tls init`");
-            }
-        });
+    if config.node.logins.exposure != Exposure::Loopback {
+        tasks.spawn(explain_access(config.clone(), node.broker()));
     }
     tasks
+}
+
+/// Ends plain text and former secrets on the peer port as soon as the members allow it. It resolves only if the node must exit.
+pub(crate) async fn close_peer_port(config: &Config, broker: &Broker) -> Fatal {
+    let closed = tokio::try_join!(
+        transition::follow(config, config.secrets.transition(), broker),
+        cluster_secret::drop_former(&config.secrets, broker, config.data()),
+    );
+    match closed {
+        Ok(_) => std::future::pending().await,
+        Err(fatal) => fatal,
+    }
+}
+
+async fn explain_access(config: Config, broker: Broker) {
+    broker.caught_up_once().await;
+    let has_logins =
+        broker.cluster_requires_logins() || config.node.requires_login || config.first_user.is_some();
+    if config.node.logins.exposure == Exposure::Open && !has_logins {
+        return warn!("--open: every client that can reach this node has full access");
+    }
+    if config.tls.is_none() {
+        warn!(
+            "passwords and messages cross the network in plain text on the client ports without TLS; see `quorate tls init`"
+        );
+    }
+    if has_logins {
+        return;
+    }
+    match config.secrets.all().is_empty() {
+        true => info!("clients need a login; --initial-admin adds the first user"),
+        false => info!(
+            "clients need a login; add the first user with `quorate user add NAME --role admin --cluster-secret-file {}`",
+            config.data().join(cluster_secret::KEPT_FILE).display()
+        ),
+    }
 }
 
 async fn reload_certificates(tls: Tls, mut hangups: watch::Receiver<()>) {

@@ -38,8 +38,8 @@ pub(crate) struct Settings {
     #[serde(deserialize_with = "choice")]
     pub(crate) log_engine: Option<LogEngine>,
 
-    /// IP address of all listeners, or localhost. Before you open it to a network, turn on TLS and
-    /// logins: see docs/security.md [default: 127.0.0.1]
+    /// IP address of all listeners, or localhost. Beyond loopback, nodes need the cluster secret or a certificate, and
+    /// clients a login: see docs/first-cluster.md [default: 127.0.0.1]
     #[arg(long, value_name = "ADDR", value_parser = quorate_values::ip_address)]
     #[serde(deserialize_with = "ip_address")]
     pub(crate) bind: Option<IpAddr>,
@@ -112,6 +112,15 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) rabbitmq_metrics_per_object: Option<bool>,
 
+    /// File with the secret that admits nodes, encrypts the peer port and logs the operator in; `quorate secret new` writes one.
+    /// Without it, QUORATE_CLUSTER_SECRET may have the value [default: the node's last secret; a standalone node on a network generates one]
+    #[arg(long, value_name = "FILE")]
+    #[serde(deserialize_with = "path")]
+    pub(crate) cluster_secret_file: Option<PathBuf>,
+    /// Admit clients without a login, and guest, from a network: anyone who reaches a client port then has full access. It never
+    /// opens the peer port, and does not override `auth enable` [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) open: Option<bool>,
     /// This node's certificate chain (PEM). It turns on TLS on every port, mutual
     /// between nodes. Renewed files are loaded automatically [default: none]
     #[arg(long, value_name = "FILE")]
@@ -143,7 +152,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) tls_require_client_cert: Option<bool>,
     /// Ports that also accept plain text: peer, client, amqp, http, web,
-    /// line, redis, zmq [default: none]
+    /// line, redis, zmq. The peer port of a node with a cluster secret accepts that instead [default: none]
     #[arg(long, value_name = "PORT,…")]
     #[serde(deserialize_with = "list")]
     pub(crate) tls_optional: Option<Vec<String>>,
@@ -187,16 +196,16 @@ pub(crate) struct Settings {
     /// the first start; see docs/rabbitmq-image.md [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) rabbitmq_defaults: Option<bool>,
-    /// At this node's first start, before it serves a client: unless logins are on, add this administrator with the
+    /// Once in the life of a cluster, before this node serves a client: unless logins are on, add this administrator with the
     /// password in QUORATE_INITIAL_ADMIN_PASSWORD and turn them on. An existing user is never changed [default: none]
     #[arg(long, value_name = "USER")]
     pub(crate) initial_admin: Option<String>,
-    /// With standalone: make the cluster enforce logins and permissions, with guest as a user like any other, until a start with
-    /// false [default: unchanged; true if rabbitmq-defaults finds a password or users, or once its guest is changed]
+    /// With standalone: make the cluster require logins, also on loopback and with open, until a start with false. Unlike
+    /// `auth enable`, it leaves guest a user like any other [default: unchanged; true with rabbitmq-defaults]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) require_login: Option<bool>,
-    /// Import this file of RabbitMQ's definitions, or this directory of them, before serving a client: at the first
-    /// start, and whenever they have changed [default: none]
+    /// Import this file of RabbitMQ's definitions, or this directory of them, before serving a client: once for the
+    /// cluster, and whenever they have changed. If they have users, logins are required [default: none]
     #[arg(long, value_name = "PATH")]
     #[serde(deserialize_with = "list")]
     pub(crate) definitions: Option<Vec<String>>,

@@ -1,8 +1,11 @@
-//! TLS code that nodes and clients share: reading PEM, dialling, and naming the cause of a failed handshake.
+//! TLS code that nodes and clients share: reading PEM, dialling, naming the cause of a failed handshake, and the
+//! [cluster secret](ClusterSecret).
 //!
 //! rustls does the rest, with ring and its default versions (1.2 and 1.3) and cipher suites.
 
 #![forbid(unsafe_code)]
+
+mod secret;
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +17,9 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig, Error, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
-pub use tokio_rustls::{TlsAcceptor, rustls, server};
+pub use tokio_rustls::{LazyConfigAcceptor, TlsAcceptor, TlsConnector, client, rustls, server};
+
+pub use self::secret::ClusterSecret;
 
 /// The ALPN name of HTTP/2, which gRPC libraries insist on.
 pub const HTTP2: &[u8] = b"h2";

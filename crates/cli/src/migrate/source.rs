@@ -33,7 +33,7 @@ const IDLE_CONNECTIONS_MAX: usize = 64;
 
 pub(super) struct Source {
     management: Url,
-    management_login: Login,
+    pub(super) management_login: Login,
     pub(super) amqp_login: Login,
     tls: Connector,
     pub(super) overview: Overview,
@@ -48,7 +48,7 @@ pub(super) struct Source {
 #[derive(Clone)]
 pub(super) struct Login {
     pub(super) user: String,
-    password: String,
+    pub(super) password: String,
 }
 
 #[derive(Default, Deserialize)]

@@ -49,7 +49,7 @@ export async function usersView(view) {
     !enabled &&
       alert(
         "warning",
-        "Authentication is off: every client is an administrator. Turn it on with ",
+        "Authentication is off: a client without a login is an administrator. Turn it on with ",
         h("code", {}, "quorate auth enable"),
         ".",
       ),

@@ -29,10 +29,6 @@ pub(super) async fn put(call: &Call) -> Answer {
     call.broker
         .set_permissions(None, call.user()?, call.vhost().await?, Some(permissions))
         .await?;
-    // RabbitMQ's answer has no room for a warning.
-    if !call.broker.is_auth_enabled().await {
-        tracing::warn!("permissions were set, but they are not enforced before `quorate auth enable`");
-    }
     stored(is_new)
 }
 

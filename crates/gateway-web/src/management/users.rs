@@ -21,7 +21,7 @@ pub(super) async fn whoami(call: &Call) -> Answer {
     let (name, mut tags, is_stored) =
         (call.broker.identity()).map_or(anonymous, |it| (it.name, it.tags, it.is_stored));
     // Without authentication, every caller has an administrator's rights.
-    if tags.is_empty() && call.broker.require_role(Role::Admin).is_ok() {
+    if tags.is_empty() && call.broker.has_role(Role::Admin) {
         tags.push("administrator".to_owned());
     }
     call.show(json!({ "name": name, "tags": tags, "is_internal_user": is_stored }))

@@ -1,19 +1,28 @@
-//! The audit lines of administrative changes and of refused logins.
+//! The audit lines of administrative changes, of refused logins and of refused permissions.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 
+use parking_lot::Mutex;
 use quorate_core::access::Role;
-use quorate_core::ids::UserName;
 use quorate_raft::{AUDIT_TARGET, MembershipError};
 
 use super::login::Login;
 use super::{LOGIN_BYTES_MAX, without_tokens};
 use crate::common::error::BrokerError;
+use crate::common::warnings::Warnings;
 use crate::net::socket::Origin;
 
 /// Most bytes of the change, and of the outcome, in one line. Both may quote a request.
 const TEXT_BYTES_MAX: usize = 1024;
+
+/// Most users whose refusals are logged at a time.
+const REFUSED_USERS_MAX: usize = 64;
+
+/// The recent refusals of each user, so that one user's flood hides none of another's.
+#[derive(Default)]
+pub(super) struct Refusals(Mutex<BTreeMap<String, Warnings>>);
 
 tokio::task_local! {
     /// Whether a failure of the running request has its line.
@@ -36,7 +45,7 @@ impl Login {
         }
         tracing::info!(
             target: AUDIT_TARGET,
-            user = self.user().map(UserName::as_str),
+            user = self.caller.user.as_ref().map(|user| user.name.as_str()),
             protocol = origin.map(|origin| origin.protocol),
             from = origin.map(|origin| tracing::field::display(origin.address)),
             change = shortened(&without_tokens(change)),
@@ -73,6 +82,26 @@ impl Login {
             self.audit(what, &result);
         }
         Ok(result)
+    }
+}
+
+impl Refusals {
+    /// Logs a refused permission, unless it repeats a recent one. `lack` names the permission and the resource.
+    pub(super) fn log(&self, user: &str, origin: Option<Origin>, lack: &str) {
+        let lack = shortened(&without_tokens(lack));
+        let mut users = self.0.lock();
+        users.retain(|_, recent| recent.has_recent());
+        let has_room = users.len() < REFUSED_USERS_MAX || users.contains_key(user);
+        if has_room && users.entry(user.to_owned()).or_default().is_new(&lack) {
+            tracing::warn!(
+                target: AUDIT_TARGET,
+                user,
+                protocol = origin.map(|origin| origin.protocol),
+                from = origin.map(|origin| tracing::field::display(origin.address)),
+                reason = lack,
+                "permission refused"
+            );
+        }
     }
 }
 

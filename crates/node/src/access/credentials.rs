@@ -90,7 +90,7 @@ pub(crate) fn new_api_token() -> (Secret<String>, Secret<[u8; 32]>) {
 }
 
 /// A token has 256 random bits, so a fast hash protects it.
-fn digest_of(token: &[u8]) -> Secret<[u8; 32]> {
+pub(super) fn digest_of(token: &[u8]) -> Secret<[u8; 32]> {
     Secret(
         digest::digest(&digest::SHA256, token)
             .as_ref()
@@ -128,7 +128,7 @@ impl Login {
                     .await
                     .map(Some),
             ),
-            Credentials::Token(token) if self.access.is_operator_token(digest_of(&token.0)) => {
+            Credentials::Token(token) if self.access.is_operator_token(&token.0) => {
                 (None, Ok(Some(Principal::operator())))
             }
             Credentials::Token(token) => (
@@ -232,12 +232,7 @@ impl Access {
         caller: &Caller,
     ) -> Result<Option<&'a Arc<User>>, BrokerError> {
         let Some(principal) = &caller.user else {
-            return match self.enforces_access(state) {
-                true => Err(refused(
-                    "authentication is enabled; log in with a password, an API token or a certificate",
-                )),
-                false => Ok(None),
-            };
+            return self.admit_anonymous(state).map(|()| None);
         };
         if principal.is_operator() {
             return Ok(None);
@@ -253,8 +248,8 @@ impl Access {
             .get(&principal.name)
             .filter(|user| user.key == principal.key);
         let user = user.ok_or_else(|| refused("the user was deleted"))?;
-        if state.is_auth_enabled() && principal.name.as_str() == GUEST {
-            return Err(refused("guest cannot log in while authentication is enabled"));
+        if principal.name.as_str() == GUEST {
+            self.admit_guest(state)?;
         }
         if principal.password.is_some() && principal.password != password_digest(user) {
             return Err(refused(WRONG_PASSWORD));
@@ -357,7 +352,7 @@ impl Access {
     }
 }
 
-fn refused(why: &'static str) -> BrokerError {
+pub(super) fn refused(why: &'static str) -> BrokerError {
     BrokerError::LoginRefused(why.into())
 }
 

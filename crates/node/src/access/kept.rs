@@ -17,7 +17,7 @@ impl Rights<'_> {
 
     /// Whether the queue has a history that the caller may not trim. Locks the state.
     pub(crate) fn must_keep_history(&self, queue: &QueueName) -> bool {
-        self.trim(queue).is_err()
+        self.quietly().trim(queue).is_err()
             && self.look(|state| state.settings(queue).is_some_and(Settings::keeps_history))
     }
 
@@ -34,7 +34,7 @@ impl Rights<'_> {
             Command::ClearPolicy(id) => self.shortened_by(id, None),
             Command::DeleteVhost { name, .. } => self.look(|state| {
                 let mut queues = state.queues_that_keep(name).map(|(queue, _)| queue);
-                queues.find(|queue| self.trim(queue).is_err()).cloned()
+                queues.find(|queue| self.quietly().trim(queue).is_err()).cloned()
             }),
             _ => None,
         };
@@ -48,7 +48,7 @@ impl Rights<'_> {
     fn shortened_by(&self, id: &PolicyId, new: Option<&Policy>) -> Option<QueueName> {
         self.look(|state| {
             state
-                .first_shortened_by(id, new, |queue| self.trim(queue).is_err())
+                .first_shortened_by(id, new, |queue| self.quietly().trim(queue).is_err())
                 .cloned()
         })
     }

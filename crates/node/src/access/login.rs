@@ -32,6 +32,8 @@ pub(crate) struct Login {
     pub(super) expiry: Expiry,
     /// Some if it has logged in on this node with the token of an identity provider.
     pub(super) provider_token: Option<SharedToken>,
+    /// An HTTP proxy has passed its request on.
+    pub(super) is_proxied: bool,
 }
 
 impl Login {
@@ -45,6 +47,7 @@ impl Login {
             mac_key: None,
             expiry: Expiry::default(),
             provider_token: None,
+            is_proxied: false,
         }
     }
 
@@ -93,6 +96,7 @@ impl Login {
             mac_key: None,
             expiry: Expiry::default(),
             provider_token: None,
+            is_proxied: false,
         }
     }
 
@@ -118,7 +122,14 @@ impl Login {
             account: self.account().clone(),
             expiry: self.expiry.clone(),
             provider_token: self.provider_token.clone().filter(|_| has_grant),
+            is_proxied: self.is_proxied,
         }
+    }
+
+    pub(crate) fn for_proxied_client(&self) -> Self {
+        let mut login = self.for_caller(Caller::clone(&self.caller));
+        login.is_proxied = true;
+        login
     }
 
     pub(super) fn with_expiry(&self, expiry: Expiry) -> Self {

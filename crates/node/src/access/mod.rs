@@ -2,8 +2,8 @@
 //!
 //! A [`Broker`](crate::Broker) handle acts for one login. The handle from [`Node::broker`](crate::Node::broker) is
 //! anonymous, and [`login`](crate::Broker::login) returns one that acts for a user. Every call on a handle is checked
-//! against the current state, so gateways do no checks of their own. Until authentication is enabled, every
-//! caller may do everything. A command carries its caller to the leader, which decides on it.
+//! against the current state, so gateways do no checks of their own. A user's permissions always hold. Where no
+//! login is needed, an anonymous caller and `guest` may do everything. A command carries its caller to the leader, which decides on it.
 //!
 //! | file | purpose |
 //! | --- | --- |
@@ -13,7 +13,8 @@
 //! | `expiry` | the expiry and the renewal of such a token |
 //! | `provider_token` | verifies such a token again when an issuer changes |
 //! | `identity` | the name and the tags of a caller |
-//! | `operator` | the caller with all rights, and the setting that requires logins |
+//! | `logins` | who needs a login |
+//! | `operator` | the caller with all rights |
 //! | `passwords` | argon2id hashing on the blocking pool, with a cache |
 //! | `foreign_hash` | password hashes in RabbitMQ's definitions files |
 //! | `throttle` | rate limit for password guesses |
@@ -25,7 +26,7 @@
 //! | `reserved` | exclusive queues, the default exchange and internal exchanges |
 //! | `schedules` | who may see and change a schedule, and the permissions of its owner |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
-//! | `audit` | the audit lines of administrative changes |
+//! | `audit` | the audit lines of administrative changes and of refusals |
 
 mod audit;
 mod credentials;
@@ -35,6 +36,7 @@ mod identity;
 pub(crate) mod jwt;
 mod kept;
 mod login;
+mod logins;
 mod operator;
 mod passwords;
 mod patterns;
@@ -47,9 +49,10 @@ mod scope;
 mod throttle;
 mod topics;
 
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
-use quorate_core::access::Permissions;
+use quorate_core::access::{Permissions, Secret};
 use quorate_core::ids::UserName;
 pub use quorate_proto::redact::without_tokens;
 pub use quorate_raft::AUDIT_TARGET;
@@ -68,7 +71,9 @@ pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 pub(crate) use self::schedules::authorized_publishes;
 pub use self::topics::check_topic_permissions;
+use crate::common::config::Logins;
 use crate::common::error::BrokerError;
+use crate::net::tls::ClusterSecrets;
 use crate::shard::Shard;
 
 /// Maximum bytes of a request before a login.
@@ -79,18 +84,27 @@ pub(crate) struct Access {
     root: Arc<Shard>,
     pub(crate) passwords: passwords::Passwords,
     pub(crate) fetches: jwt::Fetches,
-    local: operator::Local,
+    pub(crate) secrets: ClusterSecrets,
+    logins: Logins,
+    /// The setting `require-login`, until the cluster has that rule.
+    requires_login: AtomicBool,
+    operator_token: OnceLock<Secret<String>>,
+    refusals: audit::Refusals,
     throttle: throttle::Throttle,
     patterns: patterns::Patterns,
 }
 
 impl Access {
-    pub(crate) fn new(root: Arc<Shard>) -> Self {
+    pub(crate) fn new(root: Arc<Shard>, logins: Logins, secrets: ClusterSecrets) -> Self {
         Self {
             passwords: passwords::Passwords::new(root.consensus.is_simulated()),
+            requires_login: AtomicBool::new(root.consensus.requires_login()),
             root,
             fetches: jwt::Fetches::default(),
-            local: operator::Local::default(),
+            secrets,
+            logins,
+            operator_token: OnceLock::new(),
+            refusals: audit::Refusals::default(),
             throttle: throttle::Throttle::default(),
             patterns: patterns::Patterns::default(),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::StateMachine;
-use quorate_core::access::{Permissions, Role, User};
+use quorate_core::access::{GUEST, Permissions, Role, User};
 use quorate_core::command::{
     Binding, Command, Destination, Operation, Publish, Selector, SettingsPatch, Settlement, Subject, Target,
 };
@@ -19,6 +19,7 @@ use super::schedules::authorized_publishes;
 use crate::common::caller::Caller;
 use crate::common::error::BrokerError;
 use crate::common::grant::{Permission, Scopes};
+use crate::net::socket::Origin;
 
 /// Write permission on it allows writing to every queue of its vhost.
 pub use quorate_core::command::DEFAULT_EXCHANGE;
@@ -57,10 +58,14 @@ pub(crate) trait Resource {
     fn vhost_and_name(&self) -> (&str, &str);
 }
 
-/// A snapshot of a caller's permissions.
+/// A snapshot of a caller's permissions. Each refusal is logged, except by a [quiet](Self::quietly) copy.
+#[derive(Clone)]
 pub(crate) struct Rights<'a> {
     pub(super) access: &'a Access,
     pub(super) caller: &'a Caller,
+    /// None if the caller is the client of another node.
+    origin: Option<Origin>,
+    is_quiet: bool,
 
     /// None = unrestricted.
     limited: Option<Limits<'a>>,
@@ -69,8 +74,9 @@ pub(crate) struct Rights<'a> {
 }
 
 /// Whose permissions apply.
+#[derive(Clone)]
 enum Limits<'a> {
-    /// A stored user's, who is no administrator.
+    /// A stored user's. An administrator has them only on a node that [limits those](crate::config::Logins::limits_administrators).
     User(Arc<User>),
     /// Those in a token's scopes. As in RabbitMQ, its role gives no access to messages.
     Scopes(&'a Scopes),
@@ -167,27 +173,36 @@ impl Login {
         self.check_expiry()?;
         let rights = self.access.rights_of(&self.caller)?;
         self.check_provider_token()?;
-        Ok(rights)
+        self.check_origin()?;
+        Ok(Rights {
+            origin: self.origin(),
+            ..rights
+        })
     }
 }
 
 impl Access {
     pub(crate) fn rights_of<'a>(&'a self, caller: &'a Caller) -> Result<Rights<'a>, BrokerError> {
         self.root.consensus.with_state(|state| {
-            let user = self
-                .user_in(state, caller)?
-                .filter(|_| self.enforces_access(state));
-            let scopes = caller.user.as_ref().and_then(|user| user.scopes());
-            let limited = match scopes.filter(|_| self.enforces_access(state)) {
+            let user = self.user_in(state, caller)?;
+            // While anonymous callers are admitted, `guest` is one of them.
+            let is_guest = caller
+                .user
+                .as_ref()
+                .is_some_and(|user| user.name.as_str() == GUEST);
+            let user = user.filter(|_| !is_guest || self.enforces_access(state));
+            let limited = match caller.user.as_ref().and_then(|user| user.scopes()) {
                 Some(scopes) => Some(Limits::Scopes(scopes)),
                 None => user
-                    .filter(|user| user.role != Role::Admin)
+                    .filter(|user| user.role != Role::Admin || self.logins.limits_administrators)
                     .cloned()
                     .map(Limits::User),
             };
             Ok(Rights {
                 access: self,
                 caller,
+                origin: None,
+                is_quiet: false,
                 limited,
                 limited_by_topic: user.filter(|user| !user.topic_permissions.is_empty()).cloned(),
             })
@@ -200,6 +215,18 @@ impl Rights<'_> {
         self.limited.is_some()
     }
 
+    /// For a check whose failure is not the answer to the caller, such as the filter of a list.
+    pub(crate) fn quietly(&self) -> Self {
+        Self {
+            is_quiet: true,
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn has_role(&self, role: Role) -> bool {
+        self.limited.as_ref().is_none_or(|limits| limits.role() >= role)
+    }
+
     /// Some if the scopes of a token restrict it.
     pub(super) fn scopes(&self) -> Option<&Scopes> {
         match self.limited {
@@ -209,11 +236,9 @@ impl Rights<'_> {
     }
 
     pub(crate) fn role(&self, role: Role) -> Checked {
-        match &self.limited {
-            Some(limits) if limits.role() < role => {
-                Err(self.refused(format_args!("does not have the role {}", role.name())))
-            }
-            _ => Ok(()),
+        match self.has_role(role) {
+            true => Ok(()),
+            false => Err(self.refused(format_args!("does not have the role {}", role.name()))),
         }
     }
 
@@ -228,9 +253,14 @@ impl Rights<'_> {
 
     /// Checks that it may open a connection. A token needs a scope for the vhost, whatever its role.
     pub(crate) fn connection(&self, vhost: &VhostName) -> Checked {
-        match self.scopes() {
-            Some(scopes) if scopes.in_vhost(vhost.as_str()).next().is_none() => {
-                Err(self.refused(format_args!("has no scope for vhost '{vhost}'")))
+        match self
+            .limited
+            .as_ref()
+            .filter(|limits| !limits.has_vhost(vhost.as_str()))
+        {
+            Some(Limits::Scopes(_)) => Err(self.refused(format_args!("has no scope for vhost '{vhost}'"))),
+            Some(Limits::User(_)) if self.access.logins.limits_administrators => {
+                Err(self.refused(format_args!("has no permissions in vhost '{vhost}'")))
             }
             _ => Ok(()),
         }
@@ -350,7 +380,7 @@ impl Rights<'_> {
     /// Only an administrator gives a queue a history, because no quota counts it.
     fn history(&self, settings: &SettingsPatch) -> Checked {
         let allows_space = settings.keep_acked > Some(Millis(0)) || settings.keep_bytes > Some(0);
-        match allows_space && self.role(Role::Admin).is_err() {
+        match allows_space && !self.has_role(Role::Admin) {
             true => Err(self.refused(format_args!(
                 "needs the role admin to set keep_acked or keep_bytes"
             ))),
@@ -539,10 +569,11 @@ impl Rights<'_> {
     }
 
     pub(super) fn refused(&self, lack: std::fmt::Arguments<'_>) -> BrokerError {
-        BrokerError::AccessRefused(format!(
-            "user '{}' {lack}",
-            self.caller.user.as_ref().map_or("", |user| user.name.as_str())
-        ))
+        let user = self.caller.user.as_ref().map_or("", |user| user.name.as_str());
+        if !self.is_quiet {
+            self.access.refusals.log(user, self.origin, &lack.to_string());
+        }
+        BrokerError::AccessRefused(format!("user '{user}' {lack}"))
     }
 
     pub(super) fn look<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {

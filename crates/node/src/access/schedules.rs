@@ -35,7 +35,7 @@ impl Access {
         let rights = self.rights_of(&caller).map_err(|_| {
             let problem = match &schedule.owner {
                 Some(owner) => format!("the schedule's owner '{}' was deleted", owner.name),
-                None => "the schedule was added without a login, and authentication is enabled".to_owned(),
+                None => "the schedule was added without a login, and logins are required".to_owned(),
             };
             BrokerError::AccessRefused(format!(
                 "{problem}; add it again as a user who may publish its message and configure its target"
@@ -78,7 +78,7 @@ impl Rights<'_> {
             Target::Queue(queue) if is_secret(queue.as_str()) => {
                 // The error must not reveal the name.
                 self.role(Role::Admin).and_then(|()| {
-                    self.check(action, queue).map_err(|_| {
+                    self.quietly().check(action, queue).map_err(|_| {
                         self.refused(format_args!("has no permission for the schedule's reply queue"))
                     })
                 })
@@ -88,12 +88,12 @@ impl Rights<'_> {
             | Target::Replay(queue)
             | Target::Replayed { queue, .. } => self.check(action, queue),
             Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
-                let may = |action| self.topic(action, name, publish.routing_keys()).is_ok();
+                let may = |action| self.quietly().topic(action, name, publish.routing_keys()).is_ok();
                 let has_keys = || match action {
                     Action::Read => may(Action::Read),
                     Action::Configure | Action::Write => may(Action::Write),
                     Action::Inspect => {
-                        self.role(Role::Monitor).is_ok() || may(Action::Read) || may(Action::Write)
+                        self.has_role(Role::Monitor) || may(Action::Read) || may(Action::Write)
                     }
                 };
                 // The error must not reveal the key.

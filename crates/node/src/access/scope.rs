@@ -2,7 +2,7 @@
 //!
 //! Each user has a secret key in the state. A lease token carries a MAC under that key, and the client ids
 //! and session numbers that a user chooses are replaced by their MACs. This applies to every logged-in user,
-//! even before `auth enable`, so leases and retries survive that command. An anonymous caller's ids are
+//! also while no login is needed, so leases and retries survive `auth enable`. An anonymous caller's ids are
 //! unchanged.
 
 use std::fmt::Write as _;

@@ -12,7 +12,7 @@ use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
 use quorate_core::{MachineVersion, Partial};
 
-use super::Broker;
+use super::{Broker, SetupStep};
 use crate::access::{Identity, check_permissions, check_topic_permissions, check_user_name, new_api_token};
 use crate::common::error::BrokerError;
 use crate::common::position::Answered;
@@ -23,7 +23,7 @@ const PASSWORD_BYTES_MAX: usize = 1024;
 /// Users, tokens and quotas as of one log index.
 #[derive(Clone, Debug)]
 pub struct AccessView {
-    /// Logins and permissions are enforced.
+    /// Anonymous callers are refused.
     pub is_enabled: bool,
     /// All users.
     pub users: BTreeMap<UserName, Arc<User>>,
@@ -80,7 +80,7 @@ impl Broker {
             .look(false, |state, rights| {
                 Ok(state
                     .vhosts()
-                    .filter(|vhost| rights.vhost(vhost).is_ok())
+                    .filter(|vhost| rights.quietly().vhost(vhost).is_ok())
                     .cloned()
                     .collect())
             })
@@ -114,6 +114,12 @@ impl Broker {
         name: String,
         json: Option<String>,
     ) -> Answered<()> {
+        if SetupStep::is_parameter(&name) {
+            return Err(invalid(
+                "name",
+                "it is reserved for the nodes; choose another".to_owned(),
+            ));
+        }
         // An earlier version would store it, and ignore it.
         if name == DEFAULT_QUEUE_TYPE && json.is_some() && self.root().machine_version() < MachineVersion::V5
         {
@@ -131,7 +137,7 @@ impl Broker {
         self.requester
             .look(false, |state, rights| {
                 let visible = state.parameters().iter().filter(|(name, _)| {
-                    rights.role(Role::Admin).is_ok()
+                    rights.has_role(Role::Admin) && !SetupStep::is_parameter(name)
                         || matches!(name.as_str(), "cluster_name" | "cluster_tags")
                 });
                 Ok(visible.map(|(name, json)| (name.clone(), json.clone())).collect())
@@ -162,7 +168,6 @@ impl Broker {
         role: Option<Role>,
     ) -> Answered<()> {
         let password_hash = self.hash_for_admin(password).await?;
-        let password_hash = self.unless_guest_keeps_default(&name, password_hash).await?;
         self.change_access(
             id,
             AccessChange::UpdateUser {
@@ -194,7 +199,6 @@ impl Broker {
             let change = put_user(name, exists, password_hash, Role::of_tags(&tags));
             return Ok((self.change_access(None, change).await?.0, !exists));
         }
-        let password_hash = self.unless_guest_keeps_default(&name, password_hash).await?;
         let change = AccessChange::PutUser {
             name,
             key: Secret(rand::random()),
@@ -212,38 +216,14 @@ impl Broker {
         Ok(answer)
     }
 
-    /// Drops a new hash of the default password of `guest`, which would count as [a change](LoginRule::RequiredOnceGuestChanges).
-    async fn unless_guest_keeps_default(
-        &self,
-        name: &UserName,
-        hash: Option<Secret<String>>,
-    ) -> Result<Option<Secret<String>>, BrokerError> {
-        let is_watched = self.groups().look_at_root(quorate_core::StateMachine::login_rule)
-            == LoginRule::RequiredOnceGuestChanges;
-        match &hash {
-            Some(new) if is_watched && name.as_str() == GUEST && self.is_default_of_guest(new).await? => {
-                Ok(None)
-            }
-            _ => Ok(hash),
-        }
-    }
-
     /// Whether `guest` can log in with the password `guest`, as this node knows it.
     pub async fn admits_default_guest(&self) -> Result<bool, BrokerError> {
-        match self.groups().look_at_root(|state| state.guest_hash().cloned()) {
-            Some(hash) => self.is_default_of_guest(&hash).await,
-            None => Ok(false),
-        }
-    }
-
-    async fn is_default_of_guest(&self, hash: &Secret<String>) -> Result<bool, BrokerError> {
         self.require_role(Role::Admin)?;
-        (self
-            .groups()
-            .access()
-            .passwords
-            .verify(GUEST, Some(&hash.0), GUEST.as_bytes()))
-        .await
+        let Some(hash) = self.groups().look_at_root(|state| state.guest_hash().cloned()) else {
+            return Ok(false);
+        };
+        let passwords = &self.groups().access().passwords;
+        passwords.verify(GUEST, Some(&hash.0), GUEST.as_bytes()).await
     }
 
     /// The user that this handle acts for, as this node knows it.
@@ -278,8 +258,17 @@ impl Broker {
         }
     }
 
-    /// Deletes a user. Every node closes that user's connections.
+    /// Deletes a user. Every node closes that user's connections. Without `guest`, logins are required.
     pub async fn delete_user(&self, id: Option<RequestId>, name: UserName) -> Answered<()> {
+        if name.as_str() == GUEST
+            && self
+                .groups()
+                .look_at_root(|state| state.users().contains_key(&name))
+        {
+            // This rule takes effect with the delete, so an anonymous caller can finish both steps.
+            self.require_logins_by(LoginRule::RequiredOnceGuestChanges)
+                .await?;
+        }
         self.change_access(id, AccessChange::DeleteUser(name)).await
     }
 
@@ -359,7 +348,7 @@ impl Broker {
         self.change_access(id, AccessChange::SetQuota(owner, quota)).await
     }
 
-    /// Turns the enforcement of logins and permissions on or off.
+    /// Makes all nodes refuse anonymous callers and `guest`, or ends that.
     pub async fn set_auth_enabled(&self, id: Option<RequestId>, is_enabled: bool) -> Answered<()> {
         if !is_enabled {
             self.groups().access().check_login_is_not_required()?;
@@ -386,19 +375,6 @@ impl Broker {
         Ok((index, view))
     }
 
-    /// Whether logins are enforced. Waits until this node has caught up with a cluster.
-    pub async fn is_auth_enabled(&self) -> bool {
-        while self
-            .root()
-            .wait_announced(self.limits().request_timeout)
-            .await
-            .is_err()
-        {}
-        self.root()
-            .consensus
-            .with_state(|state| self.groups().access().enforces_access(state))
-    }
-
     /// Makes a user an administrator with this password, without a permission check. Waits until the cluster
     /// has a leader.
     pub(crate) async fn reset_admin(&self, name: UserName, password: &[u8]) -> Result<(), BrokerError> {
@@ -406,12 +382,7 @@ impl Broker {
             return Err(invalid("user", "must not be guest or contain a colon".to_owned()));
         }
         let (password_hash, role) = (Some(self.hash(password).await?), Role::Admin);
-        while self
-            .root()
-            .wait_announced(self.limits().request_timeout)
-            .await
-            .is_err()
-        {}
+        self.caught_up_once().await;
         let exists = self
             .root()
             .consensus

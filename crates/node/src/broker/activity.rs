@@ -24,8 +24,8 @@ impl Broker {
     #[inline(never)]
     pub fn counts_of_cluster(&self, rows: Rows) -> BoxFuture<'_, Option<Counts>> {
         Box::pin(async move {
-            if matches!(rows, Rows::Totals) {
-                self.require_role(Role::Monitor).ok()?;
+            if matches!(rows, Rows::Totals) && !self.has_role(Role::Monitor) {
+                return None;
             }
             let call = async |mut client: wire::Client, message| client.activity(message).await;
             let answers = self.groups().ask_other_nodes(wire::encode(&rows), call).await;

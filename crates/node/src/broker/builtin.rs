@@ -127,7 +127,11 @@ impl Broker {
                     .filter_map(|it| it.target.exchange()),
             ),
         };
-        match missing.is_empty() || self.rights().is_ok_and(|rights| rights.command(command).is_ok()) {
+        match missing.is_empty()
+            || self
+                .rights()
+                .is_ok_and(|rights| rights.quietly().command(command).is_ok())
+        {
             true => missing,
             false => Vec::new(),
         }

@@ -23,7 +23,7 @@ const LEADER_CHECKS_WITHIN: Duration = Duration::from_secs(8);
 impl Broker {
     /// This node's events, oldest first. Without the role `monitor`, it leaves out the connections of other users.
     pub fn events(&self) -> Result<Vec<ClusterEvent>, BrokerError> {
-        let sees_all = self.rights()?.role(Role::Monitor).is_ok();
+        let sees_all = self.rights()?.has_role(Role::Monitor);
         let mut events = self.services.events.all();
         events.retain(|event| sees_all || event.user.is_none() || event.user.as_ref() == self.user());
         Ok(events)

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use quorate_core::StateMachine;
-use quorate_core::access::{AccessChange, LoginRule, Role, Secret};
+use quorate_core::access::{Role, Secret};
 use quorate_core::ids::{QueueName, Token, UserName, VhostName};
 
 use super::Broker;
@@ -19,7 +18,7 @@ impl Broker {
     /// A handle that acts for a caller. A right login needs no leader, so an operator can log in to a cluster that has
     /// none. A refusal does: a node that cannot catch up says that it is unavailable.
     ///
-    /// A wrong password or token is refused whether or not authentication is enabled. Until it is, no credentials, foreign
+    /// A wrong password or token is refused whether or not authentication is enabled. Where no login is needed, no credentials, foreign
     /// ones, or a certificate that names no user give an anonymous handle.
     #[inline(never)]
     pub fn login<'a>(&'a self, credentials: &'a Credentials) -> BoxFuture<'a, Result<Self, BrokerError>> {
@@ -77,21 +76,10 @@ impl Broker {
         self.groups().access().operator_token()
     }
 
-    /// Enforces [`LoginRule::Required`] on this node, until [`set_login_rule`](Self::set_login_rule) has replicated that.
-    pub fn require_login(&self) {
-        self.groups().access().require_login();
-    }
-
-    /// Makes the cluster follow this node's setting, unless it does. It needs machine version 5.
-    pub async fn set_login_rule(&self, rule: LoginRule) -> Result<(), BrokerError> {
-        self.root().catch_up_if_possible().await;
-        let current = self.root().consensus.with_state(StateMachine::login_rule);
-        if current != rule && (current, rule) != (LoginRule::Required, LoginRule::RequiredOnceGuestChanges) {
-            let change = self.change_access(None, AccessChange::SetLoginRule(rule));
-            self.root().dispatch().wait_applied(change.await?.0.index).await;
-        }
-        self.groups().access().end_local_requirement();
-        Ok(())
+    /// Whether this handle's caller has the role.
+    #[must_use]
+    pub fn has_role(&self, role: Role) -> bool {
+        self.rights().is_ok_and(|rights| rights.has_role(role))
     }
 
     /// Ok if this handle's caller has the role. Gateways ask before they show the status or the metrics.
@@ -168,6 +156,12 @@ impl Broker {
     pub fn for_socket(&self, socket: &Socket) -> Self {
         let login = Arc::new(self.requester.login().for_socket(socket));
         self.with_requester(self.requester.acting_for(login, Route::Redirect))
+    }
+
+    /// The handle for a request that an HTTP proxy has passed on. The proxy makes a node on loopback reachable from a network.
+    #[must_use]
+    pub fn for_proxied_client(&self) -> Self {
+        self.with_login(self.requester.login().for_proxied_client())
     }
 
     /// A handle for an open stream, which a change of the user's password does not end.

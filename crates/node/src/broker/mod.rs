@@ -23,6 +23,7 @@
 //! | `stream_reads`, `replay` | browses those, and publishes their messages again |
 //! | `dead_letters` | groups dead letters by origin, reason and error |
 //! | `access` | vhosts, users, permissions, tokens and quotas |
+//! | `setup` | what a node's settings ask of the cluster at its start |
 //! | `issuers` | identity providers, their mappings, and the explanation of a token |
 //! | `policies` | sets, clears and lists policies |
 //! | `schedules` | adds, changes, runs and lists schedules |
@@ -60,6 +61,7 @@ mod recovery;
 mod replay;
 mod schedules;
 mod services;
+mod setup;
 mod sites;
 mod stream_reads;
 mod streams;
@@ -89,6 +91,7 @@ pub use self::recovery::{Salvaged, SalvagedMessage};
 pub use self::replay::{REPLAY_HEADER, Replay, ReplayCursor, Replayed};
 pub use self::schedules::{NewSchedule, ScheduleView};
 pub(crate) use self::services::Services;
+pub use self::setup::SetupStep;
 pub use self::streams::StreamInfo;
 pub use self::transact::Transacted;
 pub use crate::access::MembershipChange;

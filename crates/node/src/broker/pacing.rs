@@ -33,7 +33,7 @@ impl Broker {
             _ => return None,
         };
         // A caller without the permission must neither cause a match nor delay the vhost.
-        self.rights().ok()?.command(command).ok()?;
+        self.rights().ok()?.quietly().command(command).ok()?;
         let placed = |queue| {
             let mut counts = QueueCounts::default();
             self.services.summaries.add_partition_counts(queue, &mut counts);

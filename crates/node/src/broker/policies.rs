@@ -46,7 +46,7 @@ impl Broker {
             .look(false, |state, rights| {
                 Ok(state
                     .policies()
-                    .filter(|policy| rights.vhost(&policy.id.vhost).is_ok())
+                    .filter(|policy| rights.quietly().vhost(&policy.id.vhost).is_ok())
                     .cloned()
                     .collect())
             })

@@ -168,9 +168,12 @@ impl Broker {
         count_max: usize,
     ) -> Result<(u64, Vec<ScheduleView>), BrokerError> {
         let page = self.requester.look(false, |state, rights| {
-            let visible = state
-                .schedules_in(vhost, after)
-                .filter(|schedule| rights.schedule(state, Action::Inspect, schedule).is_ok());
+            let visible = state.schedules_in(vhost, after).filter(|schedule| {
+                rights
+                    .quietly()
+                    .schedule(state, Action::Inspect, schedule)
+                    .is_ok()
+            });
             Ok(Vec::from_iter(visible.take(count_max).cloned()))
         });
         let (index, page) = page.await?;
@@ -197,7 +200,7 @@ impl Broker {
             rights.schedule(state, Action::Inspect, schedule)?;
             Ok((
                 schedule.clone(),
-                rights.schedule(state, Action::Read, schedule).is_ok(),
+                rights.quietly().schedule(state, Action::Read, schedule).is_ok(),
             ))
         });
         let (index, (schedule, may_read)) = found.await?;
@@ -205,7 +208,7 @@ impl Broker {
     }
 
     fn view_after_change(&self, name: &ScheduleName) -> Option<ScheduleView> {
-        let rights = self.rights().ok()?;
+        let rights = self.rights().ok()?.quietly();
         let schedule = self.root().consensus.with_state(|state| {
             let schedule = state.schedule(name).ok()?;
             rights.schedule(state, Action::Inspect, schedule).ok()?;

@@ -1,12 +1,13 @@
 //! A node's settings and limits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::MachineVersion;
+use quorate_core::ids::UserName;
 use quorate_raft::{Clock, LogEngine, Recovery, Transport};
 
 use crate::common::audit::Audit;
@@ -36,6 +37,31 @@ pub const REQUEST_STEPS_MAX: usize = 8_000_000;
 /// Maximum batches that a node has in flight to one Raft group. More would only wait for the leader's entries in flight.
 pub(crate) const BATCHES_MAX: usize = 4;
 
+/// A node's own rules on logins. They add to the cluster's.
+#[derive(Clone, Debug, Default)]
+pub struct Logins {
+    /// Who can reach the client ports.
+    pub exposure: Exposure,
+    /// `guest` may log in from a network, as in RabbitMQ's image.
+    pub admits_guest: bool,
+    /// These users can log in only from a loopback address.
+    pub loopback_users: BTreeSet<UserName>,
+    /// An administrator's permissions restrict it like any other user's, as in RabbitMQ.
+    pub limits_administrators: bool,
+}
+
+/// Who can reach a node's client ports, and whether they need a login for that reason.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Exposure {
+    /// Only its own machine. A request needs a login if a proxy has passed it on.
+    #[default]
+    Loopback,
+    /// A network. Anonymous callers and `guest` are refused.
+    Closed,
+    /// The operator admits anonymous callers and `guest` from anywhere.
+    Open,
+}
+
 /// Settings of one node.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -62,6 +88,8 @@ pub struct Config {
     pub auto_join: bool,
     /// The node requires logins by its setting. It adds no member until the cluster [does](crate::Broker::set_login_rule).
     pub requires_login: bool,
+    /// Who needs a login on this node.
+    pub logins: Logins,
     /// The nodes that can fail together with this one. The replicas of a shard are spread over the zones.
     pub zone: Option<quorate_core::ids::ZoneName>,
     /// Overrides the address that is dialled for a peer: `advertised -> dialled`.
@@ -206,6 +234,7 @@ impl Default for Config {
             has_default_name: false,
             auto_join: false,
             requires_login: false,
+            logins: Logins::default(),
             zone: None,
             amqp_routing: |_| AmqpRouting::default(),
             peer_dial: BTreeMap::new(),

@@ -14,6 +14,7 @@
 //! | `grant` | what the token of an identity provider allows |
 //! | `task` | a task that ends with its owner |
 //! | [`wait`] | waits with a time limit, whose end needs no handling |
+//! | `warnings` | a limit on repeated log lines |
 //! | `words` | counts and durations in messages for people |
 
 pub mod audit;
@@ -26,4 +27,5 @@ pub(crate) mod position;
 pub(crate) mod publication;
 pub(crate) mod task;
 pub mod wait;
+pub(crate) mod warnings;
 pub(crate) mod words;

@@ -113,8 +113,8 @@ struct Shared {
 
 impl RaftGroups {
     /// The caller must run the task of the root's pipeline.
-    pub(crate) fn new(root: Arc<Shard>, pipeline: Arc<Pipeline>, limits: Limits) -> Self {
-        let access = Arc::new(Access::new(root.clone()));
+    pub(crate) fn new(root: Arc<Shard>, pipeline: Arc<Pipeline>, limits: Limits, access: Access) -> Self {
+        let access = Arc::new(access);
         let requires_login = {
             let (access, consensus) = (access.clone(), root.consensus.clone());
             move || consensus.with_state(|state| access.enforces_access(state))

@@ -103,12 +103,12 @@ fn visible(broker: &Broker, rights: Option<&Rights<'_>>) -> Vec<Loss> {
     let schedules = broker.root().consensus.with_state(|state| {
         let failing = state.schedules(None).filter(|schedule| is_failing(schedule));
         let may_see = |it: &&Arc<Schedule>| {
-            rights.is_none_or(|rights| rights.schedule(state, Action::Inspect, it).is_ok())
+            rights.is_none_or(|rights| rights.quietly().schedule(state, Action::Inspect, it).is_ok())
         };
         Vec::from_iter(failing.filter(may_see).cloned())
     });
     // Topic permissions can hide a routing key from any other user.
-    let shows_keys = rights.is_some_and(|rights| rights.role(Role::Monitor).is_ok());
+    let shows_keys = rights.is_some_and(|rights| rights.has_role(Role::Monitor));
     let exchanges = dropping_exchanges(broker).into_iter();
     let exchanges =
         exchanges.filter(|it| rights.is_none_or(|rights| rights.allows(Action::Inspect, &it.exchange)));

@@ -55,6 +55,8 @@ pub enum NodeFindingKind {
     LimitNear,
     /// It leads a cluster that has too few voters for the root or for a placement.
     TooFewVoters,
+    /// Its peer port accepts more than its cluster secret: plain text in an upgrade, or a former secret.
+    SecretPending,
 }
 
 /// Something that an operator should repair on a node.
@@ -85,6 +87,7 @@ impl NodeFindingKind {
             Self::HistoryTrimmed => "history-trimmed",
             Self::LimitNear => "limit-near",
             Self::TooFewVoters => "too-few-voters",
+            Self::SecretPending => "secret-pending",
         }
     }
 
@@ -116,6 +119,9 @@ impl NodeFindingKind {
             }
             Self::HistoryTrimmed => "add disk space, or lower keep_bytes or disk-free-min",
             Self::TooFewVoters => "start empty nodes, and run `quorate cluster add` for each",
+            Self::SecretPending => {
+                "run every member and standby with this release and the same cluster secret, and without machine-version-max"
+            }
             Self::LimitNear => {
                 "remove unused ones, let clients declare temporary ones as auto-delete, or add memory if that is short"
             }
@@ -149,6 +155,7 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
         (NodeFindingKind::HistoryTrimmed, trimmed_histories(broker)),
         (NodeFindingKind::LimitNear, near_limits(broker)),
         (NodeFindingKind::TooFewVoters, too_few_voters(broker)),
+        (NodeFindingKind::SecretPending, pending_secret(broker)),
         (
             NodeFindingKind::SupersededCopy,
             broker.groups().superseded_copies(),
@@ -171,6 +178,21 @@ fn unavailable_issuers(broker: &Broker) -> Option<String> {
             .map(|(name, why)| format!("issuer {name} ({why})")),
     );
     (!each.is_empty()).then(|| format!("cannot fetch the keys of {}", each.join(" and ")))
+}
+
+fn pending_secret(broker: &Broker) -> Option<String> {
+    let secrets = &broker.groups().access().secrets;
+    let transition = secrets.transition();
+    match secrets.all().len() {
+        1.. if transition.is_running() && secrets.guard_peer_port() => {
+            let hold = transition.hold().map_or_default(|hold| format!(", and {hold}"));
+            Some(format!(
+                "accepts plain text on its peer port until the upgrade ends{hold}"
+            ))
+        }
+        2.. => Some("accepts a former cluster secret until every member has the new one".to_owned()),
+        _ => None,
+    }
 }
 
 fn trimmed_histories(broker: &Broker) -> Option<String> {

@@ -78,7 +78,7 @@ pub async fn history(
         let shards = broker.groups().shards_of_queue(name);
         return Ok(history.lock().of_queue(id, range, &shards));
     }
-    if rights.role(Role::Monitor).is_ok() {
+    if rights.has_role(Role::Monitor) {
         return Ok(history.lock().of_total(range));
     }
     let mut queues = Vec::new();

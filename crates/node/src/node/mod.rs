@@ -12,6 +12,7 @@ pub use quorate_raft::{Failure, StartError};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use crate::access::Access;
 use crate::broker::{Broker, Services};
 use crate::common::config::Config;
 use crate::common::error::BrokerError;
@@ -22,6 +23,7 @@ use crate::controllers::schedule::Scheduler;
 use crate::controllers::watermarks::{Watermarks, memory_limit};
 use crate::groups::{Pipeline, RaftGroups, send_reports};
 use crate::monitoring;
+use crate::net::tls::ClusterSecrets;
 use crate::services::channels::Subscriptions;
 use crate::shard::dispatch::Dispatch;
 use crate::shard::observers::Observers;
@@ -41,10 +43,19 @@ impl Node {
     // Boxed so that the node's tasks are compiled here once, not in each caller.
     #[inline(never)]
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::open_and_join(config))
+        Self::start_with_secrets(config, ClusterSecrets::default())
     }
 
-    async fn open_and_join(config: Config) -> Result<Self, StartError> {
+    /// [`start`](Self::start), for a node whose [transport](crate::listener::PeerTransport) has these secrets.
+    #[inline(never)]
+    pub fn start_with_secrets(
+        config: Config,
+        secrets: ClusterSecrets,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open_and_join(config, secrets))
+    }
+
+    async fn open_and_join(config: Config, secrets: ClusterSecrets) -> Result<Self, StartError> {
         let (dispatch, unclaimed) = Dispatch::new();
         // The peer listener starts before the broker exists, and refuses forwarded calls until then.
         let forwarded = Arc::new(OnceLock::new());
@@ -108,7 +119,8 @@ impl Node {
         let machine = memory_limit().and_then(|bytes| bytes.try_into().ok());
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, &limits);
-        let groups = RaftGroups::new(root.clone(), pipeline, limits);
+        let access = Access::new(root.clone(), config.logins, secrets);
+        let groups = RaftGroups::new(root.clone(), pipeline, limits, access);
         let services = Arc::new(Services::new(
             groups.clone(),
             subscriptions,

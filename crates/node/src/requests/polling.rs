@@ -39,7 +39,11 @@ impl Requester {
         let mut shard = self.choose_partition(queue, shards, id).await?;
         loop {
             let answer = self.propose_in(shard, id, command.clone(), Vec::new()).await;
-            if self.login.rights().is_ok_and(|rights| rights.read(queue).is_ok()) {
+            if self
+                .login
+                .rights()
+                .is_ok_and(|rights| rights.quietly().read(queue).is_ok())
+            {
                 self.renew_idle_time(queue);
             }
             let (granted, reply) = answer?;

@@ -263,10 +263,13 @@ impl Requester {
     /// Checks a command before it is forwarded, so that a refusal comes in order and costs the leader nothing.
     /// This node may lag, so a refusal counts only if it stands after catching up.
     pub(crate) async fn check_before_forwarding(&self, command: &Command) -> Result<(), BrokerError> {
-        let check = || self.login.rights()?.command(command);
-        if check().is_err() {
+        if !self
+            .login
+            .rights()
+            .is_ok_and(|rights| rights.quietly().command(command).is_ok())
+        {
             self.groups().root().confirm_refusal().await?;
-            check()?;
+            self.login.rights()?.command(command)?;
         }
         Ok(())
     }

@@ -194,6 +194,12 @@ pub struct HelloResponse {
     pub log: ::core::option::Option<LogState>,
     #[prost(message, optional, tag = "23")]
     pub condition: ::core::option::Option<Condition>,
+    /// The node needs no transition from release 0.6.0: its cluster is newer, or has finished it.
+    #[prost(bool, tag = "24")]
+    pub closed: bool,
+    /// Why the node does not agree to end that transition yet. Empty if it does.
+    #[prost(string, tag = "25")]
+    pub transition_hold: ::prost::alloc::string::String,
 }
 /// What an election or a recovery compares.
 #[derive(Clone, PartialEq, ::prost::Message)]

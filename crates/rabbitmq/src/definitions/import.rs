@@ -4,7 +4,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use quorate_node::access::without_tokens;
 use quorate_node::memory::Decoding;
-use quorate_node::types::{Command, QueueType, Role, SettingsPatch, UserName, VhostName};
+use quorate_node::types::{Command, GUEST, LoginRule, QueueType, Role, SettingsPatch, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
 
 use super::format::{File, Placement};
@@ -293,18 +293,30 @@ impl Import<'_> {
             Planner::permission,
         )
         .await?;
-        let concerns_access = !(topics.is_empty() && file.permissions.is_empty() && file.users.is_empty());
-        if concerns_access && !self.planner.topology.is_auth_enabled {
-            // The management API's answer has no notes.
-            if !self.is_dry_run {
-                tracing::warn!(
-                    "the imported logins and permissions are not enforced before `quorate auth enable`"
-                );
-            }
-            self.report
-                .notes
-                .push("permissions and topic permissions take effect with `quorate auth enable`".to_owned());
+        self.require_logins(file).await
+    }
+
+    /// A file with users requires logins, unless it has only the `guest` that every new cluster has.
+    async fn require_logins(&mut self, file: &File) -> Result<(), BrokerError> {
+        if file.users.is_empty() || self.broker.cluster_requires_logins() {
+            return Ok(());
         }
+        let has_only_guest = file.users.iter().all(|user| user.name == GUEST);
+        if has_only_guest && self.broker.admits_default_guest().await? {
+            return Ok(());
+        }
+        let required = match self.is_dry_run {
+            true => Ok(()),
+            false => self.broker.require_logins_by(LoginRule::Required).await,
+        };
+        let note = match required {
+            Ok(()) => "the file has users, so every client needs a login after the import",
+            Err(BrokerError::UpgradePending(_)) => {
+                "before machine version 5, clients need no login after the import; run `quorate auth enable`"
+            }
+            Err(error) => return Err(error),
+        };
+        self.report.notes.push(note.to_owned());
         Ok(())
     }
 

@@ -16,7 +16,6 @@ const PAGE_SIZE: usize = 100;
 #[derive(Default)]
 pub(super) struct Topology {
     pub(super) vhosts: BTreeMap<VhostName, VhostInfo>,
-    pub(super) is_auth_enabled: bool,
     pub(super) quotas: BTreeMap<QuotaOwner, Quota>,
     pub(super) parameters: BTreeMap<String, String>,
     pub(super) policies: BTreeMap<PolicyId, Policy>,
@@ -43,7 +42,6 @@ impl Topology {
                 .into_iter()
                 .map(|vhost| (vhost.clone(), broker.vhost_info(&vhost)))
                 .collect(),
-            is_auth_enabled: access.is_enabled,
             quotas: access.quotas,
             parameters: broker.parameters().await?.1,
             policies: broker

@@ -100,6 +100,12 @@ impl Consensus {
         self.inner.config.requires_login
     }
 
+    /// The names of the other members that do not [prove](crate::Transport::prove) themselves now.
+    #[inline(never)]
+    pub fn unproven_members(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(self.inner.membership.unproven())
+    }
+
     /// This node's clock.
     #[must_use]
     pub fn clock(&self) -> &Clock {

@@ -47,6 +47,7 @@ use crate::recovery::Recovery;
 use crate::second_cluster::SecondCluster;
 use crate::snapshot::Receiver;
 use crate::state_machine::{MachineAdapter, Observer};
+use crate::transition::begin_in_older_cluster;
 use crate::transport::Listener;
 use crate::types::{Member, Raft};
 use crate::versions::Versions;
@@ -323,6 +324,11 @@ impl Consensus {
             spawn(check.run(move || findings.borrow().behind.is_some())),
         ];
         if is_root {
+            if let Some(transition) = inner.config.transport.transition() {
+                let begin =
+                    begin_in_older_cluster(membership.clone(), inner.config.clone(), transition.clone());
+                inner.tasks.lock().push(spawn(begin));
+            }
             inner.tasks.lock().push(spawn(bootstrap.run()));
             // Only one heartbeat is in flight, so a lease lasts two round trips.
             let probes = health::probes::run(membership.clone(), lease / 2);

@@ -28,6 +28,7 @@ use crate::identity::Identity;
 use crate::membership::Membership;
 use crate::snapshot::Receiver;
 use crate::state_machine::Shared;
+use crate::transition::Transition;
 use crate::types::{Raft, Vote};
 use crate::{failover, history};
 
@@ -121,6 +122,7 @@ impl PeerService {
         let seen = self.seen.lock().clone();
         let state = self.state.broker.read();
         let (superseded, successor) = self.membership.succession(&state);
+        let transition = self.membership.pool.transport().transition();
         Ok(Response::new(wire::HelloResponse {
             node: Some(wire::PeerNode {
                 node_id: self.identity.node_id,
@@ -156,6 +158,8 @@ impl PeerService {
             condition: Some(self.state.condition.lock().to_wire()),
             certificate_expired: self.membership.pool.transport().is_certificate_expired(),
             health: Some(self.membership.groups.links.own_report()),
+            closed: !transition.is_some_and(Transition::is_running),
+            transition_hold: transition.and_then(Transition::hold).unwrap_or_default(),
         }))
     }
 

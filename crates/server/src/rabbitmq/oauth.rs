@@ -46,7 +46,6 @@ impl Translation<'_> {
             return;
         };
         self.keys.take(&backend.name);
-        self.settings.require_login.get_or_insert(true);
         if let Some(plugins) = &mut self.plugins {
             plugins.remove("rabbitmq_auth_backend_oauth2");
         }

@@ -33,9 +33,7 @@ impl Translation<'_> {
         }
         let is_admin = Role::of_tags(&default.tags) == Role::Admin;
         let has_password = default.name.as_str() == GUEST && default.password.0 != GUEST;
-        if !defined.is_empty() || !is_admin || has_password || first_user::required_login(data) {
-            self.settings.require_login.get_or_insert(true);
-        }
+        self.settings.require_login.get_or_insert(true);
         let mut warn = |text: &str| self.result.warnings.push(text.to_owned());
         if defined.is_empty() {
             if is_admin

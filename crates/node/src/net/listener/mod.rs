@@ -1,10 +1,12 @@
 //! The TCP listener for every port. It limits open connections, so that clients cannot exhaust the node's
 //! file descriptors, and returns a connection only after its PROXY header, its TLS handshake and its first bytes.
 
+mod encryption;
 mod peers;
 mod proxy;
 mod stream;
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,20 +17,18 @@ use quorate_raft::transport::Connection;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::task::{AbortHandle, JoinSet};
 
+use self::encryption::Encryption;
 pub use self::peers::PeerTransport;
 pub use self::proxy::Proxies;
 use self::stream::Accepted;
 use crate::common::wait;
+use crate::common::warnings::Warnings;
 use crate::net::growth::Kind;
 use crate::net::socket::{Origin, Socket, Sockets};
 use crate::net::tls::{Port, Tls};
 
-/// A listener logs the same warning at most once in this time, and at most [`WARNINGS_MAX`] different ones.
-const WARN_EVERY: Duration = Duration::from_secs(10);
-const WARNINGS_MAX: usize = 16;
 /// Pause after a failed `accept`, which may keep failing.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Timeout for the PROXY header, the TLS handshake and the protocol's opening bytes together.
@@ -71,10 +71,12 @@ pub struct Listener {
     tcp: TcpListener,
     connections_max: usize,
     free: Arc<Semaphore>,
-    tls: Option<(Tls, Port)>,
+    encryption: Encryption,
     proxies: Proxies,
     opening: Opening,
     handshakes: JoinSet<(SocketAddr, Result<Option<Accepted>, String>)>,
+    /// Some if the oldest handshake gives way to a new connection at the limit. It may have handshakes that have ended.
+    displaceable: Option<VecDeque<AbortHandle>>,
     warnings: Warnings,
 }
 
@@ -89,10 +91,6 @@ pub struct ListenerInfo {
     pub is_tls: bool,
 }
 
-/// Keeps a client that retries from filling the log.
-#[derive(Debug, Default)]
-struct Warnings(Vec<(Instant, String)>);
-
 impl Listener {
     /// Keeps at most `connections_max` connections of `tcp` open. They speak HTTP/2 in plain text.
     #[must_use]
@@ -101,10 +99,11 @@ impl Listener {
             tcp,
             connections_max,
             free: Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))),
-            tls: None,
+            encryption: Encryption::default(),
             proxies: Proxies::default(),
             opening: Opening::HTTP2,
             handshakes: JoinSet::new(),
+            displaceable: None,
             warnings: Warnings::default(),
         }
     }
@@ -121,11 +120,9 @@ impl Listener {
 
     /// Enables TLS with the settings for that kind of port, if the node has certificates.
     #[must_use]
-    pub fn with_tls(self, tls: Option<&Tls>, port: Port) -> Self {
-        Self {
-            tls: tls.map(|tls| (tls.clone(), port)),
-            ..self
-        }
+    pub fn with_tls(mut self, tls: Option<&Tls>, port: Port) -> Self {
+        self.encryption.certificates = tls.map(|tls| (tls.clone(), port));
+        self
     }
 
     /// Takes the address of a client that comes through one of these proxies from its PROXY header.
@@ -151,7 +148,7 @@ impl Listener {
 
     /// Adds it to the node's [listeners](Sockets::listeners).
     pub fn announce(&self, sockets: &Sockets, protocol: &'static str) {
-        let is_tls = self.tls.is_some();
+        let is_tls = self.encryption.has_tls();
         let info = self.local_addr().map(|address| ListenerInfo {
             protocol,
             address,
@@ -165,7 +162,7 @@ impl Listener {
                 self.connections_max.min(Semaphore::MAX_PERMITS),
             ));
         }
-        if let Some((tls, _)) = &self.tls {
+        if let Some((tls, _)) = &self.encryption.certificates {
             sockets.tls.get_or_init(|| tls.clone());
         }
     }
@@ -210,16 +207,17 @@ impl Listener {
         loop {
             tokio::select! {
                 biased;
-                Some(Ok((from, opened))) = self.handshakes.join_next() => match opened {
-                    Ok(Some(accepted)) => {
-                        if self.tls.is_none() && accepted.unread().first() == Some(&TLS_HANDSHAKE) {
+                Some(ended) = self.handshakes.join_next() => match ended {
+                    Ok((from, Ok(Some(accepted)))) => {
+                        if !self.encryption.has_tls() && accepted.unread().first() == Some(&TLS_HANDSHAKE) {
                             // The gateway responds in its own protocol, which shows the client the mismatch.
-                            self.warn(Some(from), "received a TLS handshake on a plain-text port; give this node --tls-cert, or connect without TLS".to_owned());
+                            self.warn(Some(from), "received a TLS handshake on a plain-text port; give this node --tls-cert, or on the peer port the cluster secret, or connect without TLS".to_owned());
                         }
                         return (accepted, from);
                     }
-                    Ok(None) => {}
-                    Err(why) => self.warn(Some(from), format!("closed a connection: {why}")),
+                    // It has closed, or a newer connection has displaced it.
+                    Ok((_, Ok(None))) | Err(_) => {}
+                    Ok((from, Err(why))) => self.warn(Some(from), format!("closed a connection: {why}")),
                 },
                 accepted = self.tcp.accept() => match accepted {
                     Ok((stream, from)) => self.start_handshake(stream, from),
@@ -259,18 +257,25 @@ impl Listener {
     }
 
     fn start_handshake(&mut self, stream: TcpStream, mut from: SocketAddr) {
-        let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
+        let free = Arc::clone(&self.free);
+        let permit = Arc::clone(&free).try_acquire_owned();
+        if permit.is_err() && !self.displace_oldest_handshake() {
             let max = self.connections_max;
             return self.warn(None, format!("closing new connections: {max} are open, which is the limit; raise the limit of open files (ulimit -n)"));
-        };
-        let mut connection = Accepted::new(stream, from, permit);
-        let (is_proxy, tls, opening) = (self.proxies.contains(from.ip()), self.tls.clone(), self.opening);
-        self.handshakes.spawn(async move {
+        }
+        let (is_proxy, opening) = (self.proxies.contains(from.ip()), self.opening);
+        let encryption = self.encryption.clone();
+        let handshake = self.handshakes.spawn(async move {
             let opened = async {
+                let permit = match permit {
+                    Ok(permit) => permit,
+                    Err(_) => free.acquire_owned().await.expect("the semaphore is never closed"),
+                };
+                let mut connection = Accepted::new(stream, from, permit);
                 if is_proxy && !proxy::read_header(&mut connection, &mut from).await? {
                     return Ok(None);
                 }
-                open(connection, tls, opening).await
+                open(connection, &encryption, opening).await
             };
             let opened = tokio::time::timeout(OPEN_WITHIN, opened).await;
             (
@@ -278,6 +283,19 @@ impl Listener {
                 opened.unwrap_or_else(|_| Err(format!("its handshake took more than {OPEN_WITHIN:?}"))),
             )
         });
+        if let Some(handshakes) = &mut self.displaceable {
+            handshakes.retain(|handshake| !handshake.is_finished());
+            handshakes.push_back(handshake);
+        }
+    }
+
+    /// Returns whether there was one to end.
+    fn displace_oldest_handshake(&mut self) -> bool {
+        let oldest = self.displaceable.as_mut().and_then(|handshakes| {
+            handshakes.retain(|handshake| !handshake.is_finished());
+            handshakes.pop_front()
+        });
+        oldest.inspect(AbortHandle::abort).is_some()
     }
 
     fn warn(&mut self, from: Option<SocketAddr>, what: String) {
@@ -291,10 +309,10 @@ impl Listener {
 /// Performs the handshake. None if the client closed before completing its opening, as a port probe does.
 async fn open(
     mut connection: Accepted,
-    tls: Option<(Tls, Port)>,
+    encryption: &Encryption,
     opening: Opening,
 ) -> Result<Option<Accepted>, String> {
-    if tls.is_none() && opening.is_complete.is_none() {
+    if !encryption.has_tls() && opening.is_complete.is_none() {
         return Ok(Some(connection));
     }
     if connection.unread().is_empty() && !connection.read_ahead().await {
@@ -307,14 +325,16 @@ async fn open(
         );
     }
     let is_tls = connection.unread().first() == Some(&TLS_HANDSHAKE);
-    match tls {
-        Some((tls, port)) if is_tls => {
+    match encryption.check_plain_text() {
+        _ if is_tls && !encryption.has_tls() => return Ok(Some(connection)),
+        _ if is_tls => {
             connection = connection
-                .accept_tls(&tls, port)
+                .accept_tls(encryption)
                 .await
                 .map_err(|why| format!("TLS failed: {why}"))?;
         }
-        Some((tls, port)) if !tls.is_optional(port) => {
+        Ok(()) => connection = connection.in_plain_text(encryption),
+        Err(why) => {
             // An HTTP/2 client reports the reason of a GOAWAY only to the requests that it has sent.
             let requested =
                 async { while awaits_http2_request(connection.unread()) && connection.read_ahead().await {} };
@@ -330,10 +350,8 @@ async fn open(
                 reason = "the connection is refused in any case"
             )]
             let _ = tokio::time::timeout(Duration::from_secs(1), told).await;
-            return Err("it sent plain text, and this port needs TLS (see --tls-optional)".to_owned());
+            return Err(why.to_owned());
         }
-        None if is_tls => return Ok(Some(connection)),
-        _ => {}
     }
     while opening
         .is_complete
@@ -361,17 +379,4 @@ fn awaits_http2_request(bytes: &[u8]) -> bool {
         frames = frames.get(length..).unwrap_or_default();
     }
     bytes.len() < 1_024
-}
-
-impl Warnings {
-    fn is_new(&mut self, what: &str) -> bool {
-        self.0.retain(|(at, _)| at.elapsed() < WARN_EVERY);
-        // The details in brackets may have the time in them.
-        let gist = what.split_once(" (").map_or(what, |(gist, _)| gist);
-        let is_new = self.0.len() < WARNINGS_MAX && self.0.iter().all(|(_, known)| known != gist);
-        if is_new {
-            self.0.push((Instant::now(), gist.to_owned()));
-        }
-        is_new
-    }
 }

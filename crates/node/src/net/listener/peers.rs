@@ -1,6 +1,6 @@
-//! The connections between nodes: TCP, with mutual TLS if the node has certificates.
+//! The connections between nodes: mutual TLS with certificates or with the cluster secret, or else plain TCP.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,66 +8,101 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
+use quorate_raft::Transition;
 use quorate_raft::transport::{self, Connection, Tcp, Transport};
 use tokio::net::TcpListener;
 
-use super::{Listener, Warnings};
-use crate::net::tls::{Certificate, Port, Tls};
+use super::Listener;
+use super::encryption::Encryption;
+use crate::common::warnings::Warnings;
+use crate::net::tls::{Certificate, ClusterSecrets, Port, Tls};
 
 /// Each other node opens a few. They come out of the node's reserve of file descriptors.
 const CONNECTIONS_MAX: usize = 256;
 
 /// The peer transport of a real node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct PeerTransport {
-    tls: Option<Tls>,
+    encryption: Encryption,
+    transition: Transition,
     /// Maps a dialled address back to the advertised one, which the peer's certificate names.
-    advertised: BTreeMap<String, String>,
+    advertised: Arc<BTreeMap<String, String>>,
     warnings: Arc<Mutex<Warnings>>,
 }
 
 impl PeerTransport {
     /// `dial` is [`Config::peer_dial`](crate::Config::peer_dial).
     #[must_use]
-    pub fn new(tls: Option<Tls>, dial: &BTreeMap<String, String>) -> Self {
+    pub fn new(tls: Option<Tls>, secrets: &ClusterSecrets, dial: &BTreeMap<String, String>) -> Self {
         let advertised = dial
             .iter()
             .map(|(advertised, dialled)| (dialled.clone(), advertised.clone()));
         Self {
-            tls,
-            advertised: advertised.collect(),
+            encryption: Encryption {
+                certificates: tls.map(|tls| (tls, Port::Peer)),
+                secrets: secrets.guard_peer_port().then(|| secrets.clone()),
+            },
+            transition: secrets.transition().clone(),
+            advertised: Arc::new(advertised.collect()),
             warnings: Arc::default(),
         }
+    }
+
+    /// Tries the certificate, and then the newest `secrets_max` secrets. The outer error is that of TCP, and the inner one that of
+    /// the first handshake.
+    async fn handshake(&self, address: &str, secrets_max: usize) -> io::Result<io::Result<Connection>> {
+        let mut refusal = None;
+        if let Some((tls, _)) = &self.encryption.certificates {
+            let tcp = Tcp.connect(address).await?;
+            match tls.connector().connect(self.name_of(address), tcp).await {
+                Ok(stream) => return Ok(Ok(Connection::new(stream))),
+                Err(error) => refusal = Some(error),
+            }
+        }
+        let keys = self
+            .encryption
+            .secrets
+            .as_ref()
+            .map_or_default(ClusterSecrets::keys);
+        for key in keys.into_iter().take(secrets_max) {
+            if let Ok(link) = key.connect(Tcp.connect(address).await?).await {
+                return Ok(Ok(link));
+            }
+        }
+        let lacks_secret = "it does not have this node's cluster secret, unless it has just stopped; give each node the same \
+                            --cluster-secret-file";
+        Ok(Err(refusal.unwrap_or_else(|| io::Error::other(lacks_secret))))
+    }
+
+    fn name_of<'a>(&'a self, dialled: &'a str) -> &'a str {
+        self.advertised.get(dialled).map_or(dialled, String::as_str)
     }
 }
 
 impl Transport for PeerTransport {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Connection>> {
-        let Some(tls) = self.tls.clone() else {
+        if !self.encryption.has_tls() {
             return Tcp.connect(address);
-        };
-        let name = self
-            .advertised
-            .get(address)
-            .map_or(address, String::as_str)
-            .to_owned();
-        let (address, warnings) = (address.to_owned(), self.warnings.clone());
+        }
+        let (this, address) = (self.clone(), address.to_owned());
         Box::pin(async move {
-            let tcp = Tcp.connect(&address).await?;
-            match tls.connector().connect(&name, tcp).await {
-                Ok(stream) => Ok(Connection::new(stream)),
-                // That node has not been given its certificate yet.
-                Err(error) if error.kind() == io::ErrorKind::Unsupported && tls.is_optional(Port::Peer) => {
-                    Tcp.connect(&address).await
-                }
-                Err(error) => {
-                    let warning = format!("cannot connect to the node at {name}: {error}");
-                    if warnings.lock().is_new(&warning) {
-                        tracing::warn!("{warning}");
-                    }
-                    Err(error)
-                }
+            let error = match this.handshake(&address, usize::MAX).await? {
+                Ok(link) => return Ok(link),
+                Err(error) => error,
+            };
+            // That node has not been given its certificate, or the right secret, yet.
+            let is_behind = this.encryption.secrets.is_some() || error.kind() == io::ErrorKind::Unsupported;
+            if is_behind && this.encryption.check_plain_text().is_ok() {
+                return Ok(this.encryption.limit_plain_text(Tcp.connect(&address).await?));
             }
+            let warning = format!(
+                "cannot connect to the node at {}: {error}",
+                this.name_of(&address)
+            );
+            if this.warnings.lock().is_new(&warning) {
+                tracing::warn!("{warning}");
+            }
+            Err(error)
         })
     }
 
@@ -76,15 +111,37 @@ impl Transport for PeerTransport {
     }
 
     fn is_certificate_expired(&self) -> bool {
-        let mut expiries = self.tls.iter().flat_map(Tls::expiries);
+        let mut expiries = self
+            .encryption
+            .certificates
+            .iter()
+            .flat_map(|(tls, _)| tls.expiries());
         expiries.any(|it| it.certificate == Certificate::Node && it.seconds_left() < 0)
     }
 
-    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<transport::Listener>> {
-        let tls = self.tls.clone();
+    fn prove(&self, address: &str) -> BoxFuture<'static, io::Result<()>> {
+        let (this, address) = (self.clone(), address.to_owned());
         Box::pin(async move {
-            let listener = Listener::new(TcpListener::bind(address).await?, CONNECTIONS_MAX)
-                .with_tls(tls.as_ref(), Port::Peer);
+            match this.encryption.secrets {
+                Some(_) => this.handshake(&address, 1).await?.map(drop),
+                None => Ok(()),
+            }
+        })
+    }
+
+    fn transition(&self) -> Option<&Transition> {
+        Some(&self.transition)
+    }
+
+    fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<transport::Listener>> {
+        let encryption = self.encryption.clone();
+        Box::pin(async move {
+            let listener = Listener {
+                encryption,
+                // Strangers that connect and stay silent must not keep the members out.
+                displaceable: Some(VecDeque::new()),
+                ..Listener::new(TcpListener::bind(address).await?, CONNECTIONS_MAX)
+            };
             let address = listener.local_addr()?;
             let incoming = stream::unfold(listener, |mut listener| async move {
                 let (accepted, _) = listener.accept().await;

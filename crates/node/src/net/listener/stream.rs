@@ -10,8 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::encryption::Encryption;
 use crate::net::socket::{Tcp, TcpProbe};
-use crate::net::tls::{Port, Tls};
 
 /// It counts against its listener's limit until it is dropped.
 pub(super) struct Accepted {
@@ -51,13 +51,20 @@ impl Accepted {
         matches!(self.stream.read_buf(&mut self.unread).await, Ok(1..))
     }
 
-    pub(super) async fn accept_tls(self, tls: &Tls, port: Port) -> Result<Self, String> {
+    pub(super) fn in_plain_text(self, encryption: &Encryption) -> Self {
+        Self {
+            stream: encryption.limit_plain_text(self.stream),
+            ..self
+        }
+    }
+
+    pub(super) async fn accept_tls(self, encryption: &Encryption) -> Result<Self, String> {
         let mut probe = self.probe.clone();
         probe.is_tls = true;
-        let (stream, certificate_name) = Box::pin(tls.accept(port, self)).await?;
+        let (stream, certificate_name) = Box::pin(encryption.accept(self)).await?;
         // The permit is with the connection inside.
         Ok(Self {
-            stream: Connection::new(stream),
+            stream,
             unread: Vec::new(),
             certificate_name,
             probe,

@@ -1,10 +1,11 @@
-//! A node's certificates, and TLS on its ports.
+//! A node's certificates and [secrets](ClusterSecrets), and TLS on its ports.
 //!
 //! A node certificate is one that the nodes' CA has signed for server use. A client certificate from the same
 //! CA is for client use only, so the peer port rejects it.
 
 mod checks;
 mod files;
+mod secrets;
 mod x509;
 
 use std::collections::BTreeSet;
@@ -17,12 +18,13 @@ use parking_lot::{Mutex, RwLock};
 use quorate_tls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use quorate_tls::rustls::sign::CertifiedKey;
 use quorate_tls::rustls::{RootCertStore, ServerConfig};
-use quorate_tls::server::TlsStream;
-use quorate_tls::{Connector, TlsAcceptor, provider};
+use quorate_tls::server::{StartHandshake, TlsStream};
+use quorate_tls::{Connector, provider};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::files::{Files, NodePaths, Paths};
+pub use self::secrets::ClusterSecrets;
 
 /// A reload that takes this long is reported as a refusal, until it ends.
 const RELOAD_WITHIN: Duration = Duration::from_secs(5);
@@ -267,7 +269,7 @@ impl Tls {
     pub(crate) async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
         port: Port,
-        io: IO,
+        handshake: StartHandshake<IO>,
     ) -> Result<(TlsStream<IO>, Option<String>), String> {
         let loaded = self.0.loaded.read().clone();
         let config = match port {
@@ -276,8 +278,8 @@ impl Tls {
             Port::Http => &loaded.http,
             _ => &loaded.without_alpn,
         };
-        let stream = TlsAcceptor::from(config.clone())
-            .accept(io)
+        let stream = handshake
+            .into_stream(config.clone())
             .await
             .map_err(|error| quorate_tls::cause(&error))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();

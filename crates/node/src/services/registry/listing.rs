@@ -50,7 +50,7 @@ impl Registry {
         sessions: &BTreeSet<SessionId>,
         with_details: bool,
     ) -> Result<impl ExactSizeIterator<Item = ConnectionInfo> + use<>, BrokerError> {
-        let sees_all = caller.rights()?.role(Role::Monitor).is_ok();
+        let sees_all = caller.rights()?.has_role(Role::Monitor);
         let is_wanted = |entry: &Entry| entry.sessions().iter().flatten().any(|id| sessions.contains(id));
         let visible = self.listed().filter(|entry| sees_all || entry.is_of(caller));
         let wanted = Vec::from_iter(visible.filter(|entry| sessions.is_empty() || is_wanted(entry)));
@@ -71,7 +71,7 @@ impl Registry {
         ids: &[String],
         reason: &str,
     ) -> Result<Vec<String>, BrokerError> {
-        let as_admin = caller.rights()?.role(Role::Admin);
+        let rights = caller.rights()?;
         let ids: BTreeSet<_> = ids.iter().collect();
         let found: Vec<_> = self
             .listed()
@@ -79,8 +79,9 @@ impl Registry {
             .collect();
         if let Some(foreign) = found
             .iter()
-            .find(|entry| as_admin.is_err() && !entry.is_of(caller))
+            .find(|entry| !rights.has_role(Role::Admin) && !entry.is_of(caller))
         {
+            let as_admin = rights.role(Role::Admin);
             caller.audit(&foreign.describe_close(reason), &as_admin);
             as_admin?;
         }

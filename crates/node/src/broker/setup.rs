@@ -1,0 +1,139 @@
+//! What a node's settings ask of the cluster at its start, and the cluster's record of what is done.
+//!
+//! The record is in global parameters that no client sees, so snapshots and backups carry it. A node with a new disk then
+//! repeats no step, which would bring back a deleted user or a changed password.
+
+use std::time::Duration;
+
+use quorate_core::access::{AccessChange, LoginRule, Role};
+use quorate_core::{MachineVersion, StateMachine};
+
+use super::Broker;
+use crate::common::error::BrokerError;
+
+const PARAMETER_PREFIX: &str = "quorate.setup.";
+
+/// The record of a step has its newest inputs, up to this many.
+const INPUTS_MAX: usize = 32;
+
+/// A new cluster reaches the machine version of login rules within this time.
+const VERSION_WITHIN: Duration = Duration::from_secs(4);
+
+/// A step that a cluster takes once for each input.
+#[derive(Clone, Copy, Debug)]
+pub enum SetupStep {
+    /// It has one input, whoever the user is.
+    FirstUser,
+    /// The input is the hash of the files.
+    Definitions,
+}
+
+impl SetupStep {
+    pub(super) fn is_parameter(name: &str) -> bool {
+        name.starts_with(PARAMETER_PREFIX)
+    }
+
+    fn parameter(self) -> String {
+        let name = match self {
+            Self::FirstUser => "first_user",
+            Self::Definitions => "definitions",
+        };
+        format!("{PARAMETER_PREFIX}{name}")
+    }
+}
+
+impl Broker {
+    /// Resolves when this node has caught up with a cluster since its start.
+    pub async fn caught_up_once(&self) {
+        while self
+            .root()
+            .wait_announced(self.limits().request_timeout)
+            .await
+            .is_err()
+        {}
+    }
+
+    /// Applies what is committed now, unless there is no leader.
+    pub async fn catch_up_if_possible(&self) {
+        self.root().catch_up_if_possible().await;
+    }
+
+    /// The inputs for which the cluster has taken a step, the newest last, as this node knows them.
+    #[must_use]
+    pub fn setup_record(&self, step: SetupStep) -> Vec<String> {
+        let json = self
+            .groups()
+            .look_at_root(|state| state.parameters().get(&step.parameter()).cloned());
+        // Discarded: only an older release lets a client store anything else, and that is no record.
+        json.and_then(|json| serde_json::from_str(&json).ok())
+            .unwrap_or_default()
+    }
+
+    /// Makes an input the newest in the [record](Self::setup_record) of a step.
+    pub async fn record_setup(&self, step: SetupStep, input: &str) -> Result<(), BrokerError> {
+        let mut inputs = self.setup_record(step);
+        inputs.retain(|known| known != input);
+        inputs.push(input.to_owned());
+        inputs.drain(..inputs.len().saturating_sub(INPUTS_MAX));
+        let (name, json) = (step.parameter(), Some(serde_json::json!(inputs).to_string()));
+        self.change_access(None, AccessChange::SetParameter { name, json })
+            .await
+            .map(drop)
+    }
+
+    /// Whether every node requires logins, whatever its settings, as this node knows it.
+    #[must_use]
+    pub fn cluster_requires_logins(&self) -> bool {
+        self.groups()
+            .look_at_root(|state| state.is_auth_enabled() || state.login_rule() == LoginRule::Required)
+    }
+
+    /// Makes every node require logins, at once or by a later change, unless they do.
+    pub async fn require_logins_by(&self, rule: LoginRule) -> Result<(), BrokerError> {
+        self.require_role(Role::Admin)?;
+        // A node with the setting `require-login` gives the cluster that rule itself.
+        if self.cluster_requires_logins() || self.root().consensus.requires_login() {
+            return Ok(());
+        }
+        self.wait_for_version(MachineVersion::V5, VERSION_WITHIN).await;
+        self.set_login_rule(rule).await
+    }
+
+    /// Gives the cluster this rule, unless it has it. That needs machine version 5.
+    pub async fn set_login_rule(&self, rule: LoginRule) -> Result<(), BrokerError> {
+        self.root().catch_up_if_possible().await;
+        if self.groups().look_at_root(StateMachine::login_rule) != rule {
+            let change = self.change_access(None, AccessChange::SetLoginRule(rule));
+            self.root().dispatch().wait_applied(change.await?.0.index).await;
+        }
+        if rule == LoginRule::Required {
+            self.groups().access().end_local_requirement();
+        }
+        Ok(())
+    }
+
+    /// Whether this node refuses a caller whom a node of release 0.6.0 would admit, because it can be reached from a network.
+    #[must_use]
+    pub fn refuses_former_clients(&self) -> bool {
+        self.groups()
+            .look_at_root(|state| self.groups().access().is_stricter_than(state))
+    }
+
+    /// The names of the other members that do not prove now that they have this node's newest secret, or a node certificate.
+    pub async fn unproven_members(&self) -> Vec<String> {
+        self.root().consensus.unproven_members().await
+    }
+
+    /// Waits until a machine version is in force on this node, for at most `within`.
+    pub async fn wait_for_version(&self, version: MachineVersion, within: Duration) {
+        self.root()
+            .wait_for(within, |state| state.machine_version() >= version)
+            .await;
+    }
+
+    /// The machine version in force, as this node knows it.
+    #[must_use]
+    pub fn machine_version(&self) -> MachineVersion {
+        self.root().machine_version()
+    }
+}

@@ -1,0 +1,116 @@
+//! A node's cluster secret: `quorate secret new`, the copy in the data directory, and a change of the secret.
+//!
+//! The data directory has every secret that the node accepts. A new one is added to them, and replaces them once every member has
+//! it. So a change needs one restart of each node, and a file that was generated again cannot split a cluster.
+
+use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anstream::println;
+use anyhow::Context as _;
+use clap::Subcommand;
+use quorate_node::Broker;
+use quorate_node::tls::ClusterSecrets;
+use quorate_tls::ClusterSecret;
+
+use crate::exit::{Exit, Fatal};
+use crate::marker;
+
+/// One secret in each line, the newest first.
+pub(crate) const KEPT_FILE: &str = "CLUSTER_SECRET";
+
+const ASK_EVERY: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SecretCommand {
+    /// Write a new cluster secret to a file that only its owner can read. An existing secret is kept
+    #[command(after_help = "Example:\n  quorate secret new cluster.secret")]
+    New {
+        /// Give every node a copy, as --cluster-secret-file
+        file: PathBuf,
+    },
+}
+
+pub(crate) fn run(SecretCommand::New { file }: SecretCommand) -> Result<(), Fatal> {
+    if file.exists() {
+        quorate_cli::cluster_secret(Some(&file))
+            .map_err(|problem| Fatal::usage(format!("{problem}, once this file is removed")))?;
+        println!("kept {}", file.display());
+        return Ok(());
+    }
+    let dir = file
+        .parent()
+        .filter(|dir| *dir != Path::new(""))
+        .unwrap_or(Path::new("."));
+    let write = || {
+        let mut new = tempfile::NamedTempFile::new_in(dir)?;
+        writeln!(new, "{}", ClusterSecret::generate().expose())?;
+        new.as_file().sync_all()?;
+        new.persist_noclobber(&file)?;
+        File::open(dir)?.sync_all()
+    };
+    write().with_context(|| format!("write {}", file.display()))?;
+    println!("wrote {}", file.display());
+    Ok(())
+}
+
+/// The secrets of a starting node, the newest first: the configured one, and those in its data directory.
+pub(crate) fn with_kept(configured: Option<ClusterSecret>, data: &Path) -> Result<Vec<ClusterSecret>, Fatal> {
+    let path = data.join(KEPT_FILE);
+    let damaged = |problem: String| Fatal::new(Exit::Data, format!("{}: {problem}", path.display()));
+    let kept = match fs::read_to_string(&path) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => String::new(),
+        kept => kept.map_err(|error| damaged(error.to_string()))?,
+    };
+    let mut secrets = Vec::from_iter(configured);
+    for line in kept.lines() {
+        let secret = line.parse().map_err(damaged)?;
+        if !secrets.contains(&secret) {
+            secrets.push(secret);
+        }
+    }
+    Ok(secrets)
+}
+
+/// Writes the secrets to the data directory of a node that has started.
+pub(crate) async fn keep(secrets: &[ClusterSecret], data: &Path) -> Result<(), Fatal> {
+    let lines = String::from_iter(secrets.iter().map(|secret| format!("{}\n", secret.expose())));
+    let path = data.join(KEPT_FILE);
+    if lines.is_empty()
+        || tokio::fs::read_to_string(&path)
+            .await
+            .is_ok_and(|kept| kept == lines)
+    {
+        return Ok(());
+    }
+    marker::store(path, lines).await
+}
+
+/// Drops the former secrets once every member has the newest.
+pub(crate) async fn drop_former(secrets: &ClusterSecrets, broker: &Broker, data: &Path) -> Result<(), Fatal> {
+    let all = secrets.all();
+    if all.len() < 2 {
+        return Ok(());
+    }
+    let mut logged = Vec::new();
+    loop {
+        let unproven = broker.unproven_members().await;
+        if unproven.is_empty() {
+            break;
+        }
+        if unproven != logged {
+            let nodes = unproven.join(", ");
+            tracing::warn!(
+                "the former cluster secret stays valid until these nodes run with the new one: {nodes}"
+            );
+            logged = unproven;
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+    keep(&all[..1], data).await?;
+    secrets.drop_former();
+    tracing::info!("every member has the new cluster secret, and the former one is no longer valid");
+    Ok(())
+}

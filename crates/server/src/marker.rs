@@ -1,0 +1,32 @@
+//! The small files that the program keeps in a data directory.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use crate::exit::{Exit, Fatal};
+
+/// [`write()`] on a blocking thread, so that a slow disk does not delay consensus and the probes.
+pub(crate) async fn store(path: PathBuf, content: String) -> Result<(), Fatal> {
+    let written = tokio::task::spawn_blocking(move || write(&path, &content)).await;
+    written.map_err(|error| Fatal::new(Exit::Node, error.to_string()))?
+}
+
+/// Replaces a file durably and whole. Only its owner can read it.
+pub(crate) fn write(path: &Path, content: &str) -> Result<(), Fatal> {
+    let new = path.with_extension("new");
+    let created = File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&new);
+    let written = created.and_then(|mut file| {
+        file.write_all(content.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&new, path)?;
+        path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
+    });
+    written.map_err(|error| Fatal::new(Exit::Storage, format!("write {}: {error}", path.display())))
+}
