@@ -1,9 +1,13 @@
 # Three Quorate nodes, each on its own Kubernetes node and volume. See docs/deployment.md.
 #
-# Before you apply it, set the image (built from deploy/Dockerfile), the storage class and the sizes.
+# Before you apply it, set the image (built from deploy/Dockerfile), the storage class and the sizes, and create the Secret:
+#
+#   quorate secret new cluster.secret
+#   kubectl create secret generic quorate-cluster-secret --from-file=secret=cluster.secret
+#
 # Clients inside the Kubernetes cluster connect to quorate:7400 and are redirected to the leader's pod.
 # AMQP is at quorate:5672, and the dashboard and the HTTP API at quorate:7407.
-# There is no authentication: restrict access with a NetworkPolicy.
+# They need a login. Add the first user with: kubectl exec -it quorate-0 -- quorate user add root --role admin
 
 # Gives each pod a stable DNS name.
 apiVersion: v1
@@ -51,6 +55,25 @@ spec:
     - { name: client, port: 7400, targetPort: client }
     - { name: amqp, port: 5672, targetPort: amqp }
     - { name: web, port: 7407, targetPort: web }
+---
+# Only the nodes reach the peer port.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: quorate
+  labels:
+    app.kubernetes.io/name: quorate
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: quorate
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: quorate
+    - ports: [{ port: http }, { port: client }, { port: amqp }, { port: web }]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -131,6 +154,12 @@ spec:
                   fieldPath: metadata.namespace
             - { name: POD_DOMAIN, value: "quorate-nodes.$(POD_NAMESPACE).svc" }
             - { name: QUORATE_BIND, value: 0.0.0.0 }
+            # It admits a node, and lets the preStop hook and `kubectl exec` act as the operator.
+            - name: QUORATE_CLUSTER_SECRET
+              valueFrom:
+                secretKeyRef: { name: quorate-cluster-secret, key: secret }
+            # Admits clients without a login. A cluster of 0.6.0 without logins needs "true", or "false" to lock them out.
+            # - { name: QUORATE_OPEN, value: "true" }
             - { name: QUORATE_DATA, value: /var/lib/quorate }
             # The default is half the cores of the machine, whatever the pod requests.
             - { name: QUORATE_THREADS, value: "2" }
@@ -171,10 +200,19 @@ spec:
                   - -c
                   - |
                     name=$1 own=${POD_NAME##*-} domain=$1-nodes.$POD_NAMESPACE.svc
-                    shift
-                    if [ "${QUORATE_INITIAL_ADMIN:-}" ]; then
-                        export QUORATE_USER=$QUORATE_INITIAL_ADMIN QUORATE_PASSWORD=$QUORATE_INITIAL_ADMIN_PASSWORD
-                    fi
+                    ask=(quorate cluster safe-to-stop "$POD_NAME" --endpoint "$POD_NAME.$domain" --timeout 10s "${@:2}")
+
+                    # A leader of 0.6.0 refuses the cluster's secret. It takes the first administrator, or no login.
+                    is_safe() {
+                        reason=$("${ask[@]}" 2>&1) && return
+                        [[ $? == 1 && $reason != *"is not safe to stop"* ]] || return
+                        reason=$(
+                            unset QUORATE_CLUSTER_SECRET
+                            [ -z "${QUORATE_INITIAL_ADMIN:-}" ] ||
+                                export QUORATE_USER=$QUORATE_INITIAL_ADMIN QUORATE_PASSWORD=$QUORATE_INITIAL_ADMIN_PASSWORD
+                            "${ask[@]}" 2>&1
+                        )
+                    }
 
                     resolves() { getent ahosts "$1" >/dev/null; }
 
@@ -194,8 +232,8 @@ spec:
                     # Clients of the node that restarted last reconnect meanwhile. Older controllers ignore minReadySeconds.
                     sleep 15
                     unserved=0 shown=
-                    until reason=$(quorate cluster safe-to-stop "$POD_NAME" --endpoint "$POD_NAME.$domain" --timeout 10s "$@" 2>&1); do
-                        # Readiness decides if the node gives no verdict, as without a login, or may itself be cut off.
+                    until is_safe; do
+                        # Readiness decides if the node gives no verdict, or may itself be cut off.
                         if [[ $reason != *"is not safe to stop"* ]] || ! is_ready "$own"; then
                             others_are_ready && break
                         fi

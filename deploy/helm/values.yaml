@@ -12,12 +12,22 @@ clusterDomain: cluster.local
 # New pods join by themselves. An upgrade that lowers it removes the members first; then delete their volume claims.
 replicaCount: 3
 
-admin:
-  # A Secret with username and password. That administrator exists, and logins are on, before the first client is served.
-  # The password of an existing user is never changed. Keep the Secret current: upgrades log in with it.
+# The cluster's secret admits a node, encrypts the peer port, and lets the chart's hooks and `kubectl exec` act as the operator.
+clusterSecret:
+  # A Secret whose key `secret` has a file of `quorate secret new`. Without it, the chart generates NAME-cluster-secret once, and
+  # keeps it after an uninstall. Set it with tools that only render the chart, such as Argo CD: they would generate one each time.
   existingSecret: ""
 
-# Flags of `quorate serve`, without the dashes. The chart sets the addresses, ports, data directory and TLS files.
+# Clients need a login. true admits them without one, from every pod that can reach a node, until `quorate auth enable`.
+# While a release admits such clients, an upgrade needs true, or false to lock them out.
+open: null
+
+admin:
+  # A Secret with username and password. That administrator exists, and authentication is enabled, before the first client is
+  # served. The password of an existing user is never changed.
+  existingSecret: ""
+
+# Flags of `quorate serve`, without the dashes. The chart sets the addresses, ports, data directory, secret, `open` and TLS files.
 settings:
   # The default is half the cores of the machine, whatever the pod requests.
   threads: 2
@@ -44,7 +54,8 @@ tls:
   # It must name the Service and each pod: NAME-0.NAME-nodes.NAMESPACE.svc, and so on. *.NAME-nodes.NAMESPACE.svc
   # covers later pods too. Renewals are loaded without a restart.
   existingSecret: ""
-  # All ports also accept plain text. A running cluster needs one upgrade with it to turn TLS on or off.
+  # The client ports also accept plain text, and the peer port the cluster's secret. A running cluster needs one upgrade
+  # with it to turn TLS on or off.
   allowPlaintext: false
   # A Secret with another tls.crt and tls.key for the client ports, such as those of a public CA.
   clientPortsSecret: ""
@@ -58,10 +69,10 @@ serviceMonitor:
   enabled: false
   interval: 15s
   labels: {}
-  # With logins on: a Secret with the username and password of a user with the role monitor.
+  # A Secret with the username and password of a user with the role monitor. Only an open cluster needs none.
   existingSecret: ""
 
-# Opens the peer port to the nodes only. Without TLS, anyone who reaches that port controls the cluster.
+# Lets only the nodes reach the peer port, and other pods only the ports of the Service and the health port.
 networkPolicy:
   enabled: true
 

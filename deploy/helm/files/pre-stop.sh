@@ -4,10 +4,19 @@
 #
 #   pre-stop.sh NAME [OPTIONS_OF_QUORATE...]
 name=$1 own=${POD_NAME##*-} domain=$1-nodes.$POD_NAMESPACE.svc
-shift
-if [ "${QUORATE_INITIAL_ADMIN:-}" ]; then
-    export QUORATE_USER=$QUORATE_INITIAL_ADMIN QUORATE_PASSWORD=$QUORATE_INITIAL_ADMIN_PASSWORD
-fi
+ask=(quorate cluster safe-to-stop "$POD_NAME" --endpoint "$POD_NAME.$domain" --timeout 10s "${@:2}")
+
+# A leader of 0.6.0 refuses the cluster's secret. It takes the first administrator, or no login.
+is_safe() {
+    reason=$("${ask[@]}" 2>&1) && return
+    [[ $? == 1 && $reason != *"is not safe to stop"* ]] || return
+    reason=$(
+        unset QUORATE_CLUSTER_SECRET
+        [ -z "${QUORATE_INITIAL_ADMIN:-}" ] ||
+            export QUORATE_USER=$QUORATE_INITIAL_ADMIN QUORATE_PASSWORD=$QUORATE_INITIAL_ADMIN_PASSWORD
+        "${ask[@]}" 2>&1
+    )
+}
 
 resolves() { getent ahosts "$1" >/dev/null; }
 
@@ -27,8 +36,8 @@ others_are_ready() {
 # Clients of the node that restarted last reconnect meanwhile. Older controllers ignore minReadySeconds.
 sleep 15
 unserved=0 shown=
-until reason=$(quorate cluster safe-to-stop "$POD_NAME" --endpoint "$POD_NAME.$domain" --timeout 10s "$@" 2>&1); do
-    # Readiness decides if the node gives no verdict, as without a login, or may itself be cut off.
+until is_safe; do
+    # Readiness decides if the node gives no verdict, or may itself be cut off.
     if [[ $reason != *"is not safe to stop"* ]] || ! is_ready "$own"; then
         others_are_ready && break
     fi

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Refuses an upgrade that would restart a node that is not safe to stop. Removes the members whose pods the StatefulSet is
-# about to delete, so that they do not count as failed voters.
+# Refuses an upgrade that would lock clients out unasked, or restart a node that is not safe to stop. Removes the members whose
+# pods the StatefulSet is about to delete, so that they do not count as failed voters.
 #
 #   pre-upgrade.sh NAME REPLICA_COUNT HOSTS_BY_ORDINAL...
 set -euo pipefail
@@ -43,6 +43,20 @@ check_restarts() {
         unanswered=$reason
     done
 }
+
+# An anonymous call shows whether the running nodes admit clients without a login.
+if [ -z "${QUORATE_OPEN:-}" ] && env -u QUORATE_CLUSTER_SECRET quorate auth status >/dev/null 2>&1; then
+    echo "The cluster admits clients without a login, and this upgrade would lock them out. Set open=true to keep admitting them." \
+        "Or give them logins, and then set open=false or run 'quorate auth enable'." >&2
+    exit 1
+fi
+
+# A node of 0.6.0 refuses the cluster's secret. It takes the first administrator, or no login.
+if [[ $(quorate auth status --json 2>&1) == *LOGIN_REFUSED* ]]; then
+    unset QUORATE_CLUSTER_SECRET
+    [ -z "${QUORATE_INITIAL_ADMIN:-}" ] ||
+        export QUORATE_USER=$QUORATE_INITIAL_ADMIN QUORATE_PASSWORD=$QUORATE_INITIAL_ADMIN_PASSWORD
+fi
 
 if ! status=$(quorate cluster status --json); then
     status='' answers=''

@@ -27,6 +27,25 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ include "quorate.name" . }}-nodes.{{ .Release.Namespace }}.svc
 {{- end }}
 
+{{- define "quorate.clusterSecretName" -}}
+{{ (.Values.clusterSecret).existingSecret | default (printf "%s-cluster-secret" (include "quorate.name" .)) }}
+{{- end }}
+
+{{/* The variables that say who is admitted, for the nodes and the job. An image of 0.6.0 would refuse them as flags. */}}
+{{- define "quorate.access" -}}
+{{- if kindIs "bool" .Values.open }}
+- { name: QUORATE_OPEN, value: {{ quote .Values.open }} }
+{{- end }}
+{{- with (.Values.admin).existingSecret }}
+- name: QUORATE_INITIAL_ADMIN
+  valueFrom:
+    secretKeyRef: { name: {{ quote . }}, key: username }
+- name: QUORATE_INITIAL_ADMIN_PASSWORD
+  valueFrom:
+    secretKeyRef: { name: {{ quote . }}, key: password }
+{{- end }}
+{{- end }}
+
 {{/* The hosts that form the cluster, and at which further pods join. Three at most, so that scaling restarts no pod. */}}
 {{- define "quorate.firstPods" -}}
 {{- range until (min 3 .Values.replicaCount | int) }}

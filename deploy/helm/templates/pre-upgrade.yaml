@@ -33,14 +33,11 @@ spec:
             {{- end }}
           env:
             - { name: QUORATE_ENDPOINT, value: {{ include "quorate.firstPods" . | quote }} }
-            {{- with (.Values.admin).existingSecret }}
-            - name: QUORATE_USER
+            # In an upgrade from 0.6.0, Helm creates the Secret only after this job.
+            - name: QUORATE_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: { name: {{ quote . }}, key: username }
-            - name: QUORATE_PASSWORD
-              valueFrom:
-                secretKeyRef: { name: {{ quote . }}, key: password }
-            {{- end }}
+                secretKeyRef: { name: {{ include "quorate.clusterSecretName" . | quote }}, key: secret, optional: true }
+            {{- include "quorate.access" . | trim | nindent 12 }}
             {{- if $hasTls }}
             - { name: QUORATE_TLS_CA, value: /tls/ca.crt }
             {{- if get (.Values.settings | default dict) "tls-require-client-cert" }}

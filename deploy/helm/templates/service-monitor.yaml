@@ -1,6 +1,6 @@
 {{- if (.Values.serviceMonitor).enabled }}
-{{- if and (.Values.admin).existingSecret (not .Values.serviceMonitor.existingSecret) }}
-{{- fail "with logins on, /metrics needs one: set serviceMonitor.existingSecret to a Secret with the username and password of a user with the role monitor" }}
+{{- if and (or (.Values.admin).existingSecret (not .Values.open)) (not .Values.serviceMonitor.existingSecret) }}
+{{- fail "/metrics needs a login: set serviceMonitor.existingSecret to a Secret with the username and password of a user with the role monitor" }}
 {{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor

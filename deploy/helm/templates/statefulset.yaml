@@ -76,14 +76,10 @@ spec:
               valueFrom:
                 fieldRef: { fieldPath: {{ printf "metadata.labels['%s']" . | quote }} }
             {{- end }}
-            {{- with (.Values.admin).existingSecret }}
-            - name: QUORATE_INITIAL_ADMIN
+            - name: QUORATE_CLUSTER_SECRET
               valueFrom:
-                secretKeyRef: { name: {{ quote . }}, key: username }
-            - name: QUORATE_INITIAL_ADMIN_PASSWORD
-              valueFrom:
-                secretKeyRef: { name: {{ quote . }}, key: password }
-            {{- end }}
+                secretKeyRef: { name: {{ include "quorate.clusterSecretName" . | quote }}, key: secret }
+            {{- include "quorate.access" . | trim | nindent 12 }}
             {{- range .Values.extraEnv }}
             - {{ toJson . }}
             {{- end }}

@@ -1,8 +1,10 @@
 """Runs a release of the Helm chart as local processes, in place of Kubernetes. Use it inside the namespace.
 
-Pod N has the address 127.0.1.N+1, which replaces its DNS name. Volumes and Secrets are directories.
+Pod N has the address 192.0.2.N+1, which replaces its DNS name. It is on the loopback device, but a node does
+not count it as loopback. Volumes and Secrets are directories.
 """
 
+import base64
 import os
 import re
 import shutil
@@ -19,7 +21,8 @@ from .process import HarnessError, Process, call, wait_for
 
 NAME = "mq-quorate"
 POD_HOST = re.compile(rf"{NAME}-(\d+)\.{NAME}-nodes\.shop\.svc")
-LOOKUP = re.compile(r'lookup "apps/v1" "StatefulSet" [^}]*')
+LOOKUP = re.compile(r'lookup "[^"]*" "(\w+)" [^}]*')
+NETWORK = "192.0.2"
 Manifest = dict[str, Any]
 
 
@@ -34,7 +37,7 @@ def program() -> str:
 
 
 def address(pod: int) -> str:
-    return f"127.0.1.{pod + 1}"
+    return f"{NETWORK}.{pod + 1}"
 
 
 class Release:
@@ -44,9 +47,10 @@ class Release:
         self._logs = logs
         self._spec: Manifest = {}
         self._chart = shutil.copytree(ROOT / "deploy" / "helm", directory / "chart")
-        # `helm template` looks nothing up, so the running StatefulSet is a file of the chart.
-        helpers = self._chart / "templates" / "_helpers.tpl"
-        helpers.write_text(LOOKUP.sub('.Files.Get "running.yaml" | fromYaml ', helpers.read_text()))
+        # `helm template` looks nothing up, so each applied object is a file of the chart.
+        for template in (self._chart / "templates").iterdir():
+            template.write_text(LOOKUP.sub(r'.Files.Get "\1.yaml" | fromYaml ', template.read_text()))
+        call(["ip", "address", "replace", f"{NETWORK}.1/24", "dev", "lo"])
 
     def secret(self, name: str) -> Path:
         """The directory with a file for each key."""
@@ -61,7 +65,11 @@ class Release:
         kinds = {manifest["kind"]: manifest for manifest in yaml.safe_load_all(rendered) if manifest}
         if self._spec:
             call(*self._command(kinds["Job"]["spec"]["template"]["spec"], None))
-        (self._chart / "running.yaml").write_text(yaml.safe_dump(kinds["StatefulSet"]))
+        for kind, manifest in kinds.items():
+            (self._chart / f"{kind}.yaml").write_text(yaml.safe_dump(manifest))
+        if secret := kinds.get("Secret"):
+            for key, value in secret["data"].items():
+                (self.secret(secret["metadata"]["name"]) / key).write_bytes(base64.b64decode(value))
         count, spec = (
             kinds["StatefulSet"]["spec"]["replicas"],
             kinds["StatefulSet"]["spec"]["template"]["spec"],
@@ -82,6 +90,11 @@ class Release:
     def start(self, pod: int) -> None:
         command, env = self._command(self._spec, pod)
         self.pods[pod] = Process(command, self._logs / f"{NAME}-{pod}.log", env)
+
+    def exec(self, pod: int, *arguments: str) -> str:
+        """Runs `quorate` with the pod's variables, as `kubectl exec` does."""
+        _, env = self._command(self._spec, pod)
+        return call([binary(), *arguments, f"--endpoint={address(pod)}"], env)
 
     def delete_claim(self, pod: int) -> None:
         shutil.rmtree(self._directory / f"data-{pod}")
@@ -128,7 +141,9 @@ class Release:
             env |= {"QUORATE_BIND": address(pod), "QUORATE_DATA": data, "QUORATE_AMQP_PORT": "5672"}
         for variable in container["env"]:
             if key := variable.get("valueFrom", {}).get("secretKeyRef"):
-                env[variable["name"]] = (self.secret(key["name"]) / key["key"]).read_text()
+                file = self.secret(key["name"]) / key["key"]
+                if file.exists() or not key.get("optional"):
+                    env[variable["name"]] = file.read_text()
             elif variable["name"] == "QUORATE_ZONE" and pod is not None:
                 env["QUORATE_ZONE"] = f"zone-{pod % 3}"
             elif "value" in variable:

@@ -1,8 +1,8 @@
 """Kubernetes' API server and controllers, with a stand-in for the scheduler, the kubelet and DNS. Needs root.
 
-A container is a local process with PID 1 in its own namespace, whatever its image; the tag `missing` never
-starts. Only the readiness probe runs. /etc/hosts follows the EndpointSlices. Use it in network and mount
-namespaces of its own.
+A container is a local process with PID 1 in its own namespace. The tag `released` runs $QUORATE_BIN_OLD,
+`missing` never starts, and any other runs the current build. Only the readiness probe runs. /etc/hosts
+follows the EndpointSlices. Use it in network and mount namespaces of its own.
 """
 
 import base64
@@ -39,6 +39,7 @@ class Kubernetes:
         self.has_dns = True
         self._addresses: dict[str, str] = {}
         self._containers: dict[str, Process] = {}
+        self._variables: dict[str, dict[str, str]] = {}
         self._stopping = Event()
         self._session = requests.Session()
         self._session.trust_env = False
@@ -59,6 +60,10 @@ class Kubernetes:
     def exec_command(self, name: str, *command: str) -> list[str]:
         """The command line that does what `kubectl exec` does."""
         return ["nsenter", f"--target={self._pid(name)}", "--pid", "--mount", *command]
+
+    def variables(self, name: str) -> dict[str, str]:
+        """The variables that `kubectl exec` gives a command."""
+        return self._variables[name]
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -152,6 +157,7 @@ class Kubernetes:
         address = self._addresses.setdefault(name, f"{NETWORK}.{len(self._addresses) + 2}")
         self._api("POST", f"pods/{name}/binding", {"metadata": {"name": name}, "target": {"name": "machine"}})
         env, command, hook_command = self._container(pod, address)
+        self._variables[name] = env
         has_image = not container["image"].endswith(":missing")
         process: Process | None = None
         hook: Process | None = None
@@ -202,8 +208,11 @@ class Kubernetes:
         container = pod["spec"]["containers"][0]
         directory = self.directory / pod["metadata"]["name"]
         (directory / "bin").mkdir(parents=True, exist_ok=True)
-        with suppress(FileExistsError):
-            (directory / "bin" / "quorate").symlink_to(binary())
+        program = directory / "bin" / "quorate"
+        program.unlink(missing_ok=True)
+        program.symlink_to(
+            os.environ["QUORATE_BIN_OLD"] if container["image"].endswith(":released") else binary()
+        )
 
         def secret(name: str) -> dict[str, str]:
             data = self._api("GET", f"secrets/{name}")["data"]
@@ -223,6 +232,10 @@ class Kubernetes:
         for variable in container["env"]:
             source = variable.get("valueFrom", {})
             if reference := source.get("secretKeyRef"):
+                if reference.get("optional") and "data" not in self._api(
+                    "GET", f"secrets/{reference['name']}"
+                ):
+                    continue
                 value = secret(reference["name"])[reference["key"]]
             elif field := source.get("fieldRef"):
                 value = pod["metadata"].get(field["fieldPath"].removeprefix("metadata."), "")

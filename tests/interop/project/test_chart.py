@@ -20,6 +20,7 @@ from harness.paths import ROOT
 from harness.process import HarnessError, call, wait_for
 
 ADMIN = "admin.existingSecret=admin"
+OPEN = "open=true"
 TLS = "tls.existingSecret=tls"
 LOGIN = ("--user=root", "--password=s3cret")
 
@@ -30,7 +31,8 @@ def release(tmp_path: Path, logs: Path) -> Iterator[Release]:
     (release.secret("admin") / "username").write_text("root")
     (release.secret("admin") / "password").write_text("s3cret")
     call([binary(), "tls", "init", ",".join(map(address, range(5))), "--dir", tmp_path])
-    for key, file in {"ca.crt": "ca.pem", "tls.crt": "127.0.1.1.pem", "tls.key": "127.0.1.1.key"}.items():
+    files = {"ca.crt": "ca.pem", "tls.crt": f"{address(0)}.pem", "tls.key": f"{address(0)}.key"}
+    for key, file in files.items():
         shutil.copy(tmp_path / file, release.secret("tls") / key)
     yield release
     release.kill()
@@ -146,29 +148,52 @@ def test_scaling_restarts_no_pod_and_changes_the_members(release: Release) -> No
     assert members(*options) == pods(5)
     assert first == [release.pods[pod].pid for pod in range(3)]
 
-    # Without a valid login the job stops only an upgrade that would delete pods.
+    # The job logs in with the secret. Without a valid login it stops only an upgrade that would delete pods.
     (release.secret("admin") / "password").write_text("stale")
-    release.apply(ADMIN, TLS, "replicaCount=5")
+    release.apply(ADMIN, TLS, "replicaCount=4")
+    assert members(*options) == pods(4)
+    (release.secret(f"{NAME}-cluster-secret") / "secret").unlink()
     with pytest.raises(HarnessError, match="cannot lower replicaCount"):
         release.apply(ADMIN, TLS)
+    release.apply(ADMIN, TLS, "replicaCount=4")
 
 
-def test_a_single_node_grows_to_three(release: Release) -> None:
+def test_a_closed_single_node_gets_a_user_and_grows_to_three(release: Release) -> None:
     release.apply("replicaCount=1")
-    with publishing("jobs"):
+    with pytest.raises(HarnessError, match="LOGIN_REFUSED"):
+        quorate("queue", "list", "--json")
+    release.exec(0, "user", "add", "root", "--role=admin", "--new-password=s3cret")
+    secret = release.secret(f"{NAME}-cluster-secret") / "secret"
+    generated = secret.read_text()
+    with publishing("jobs", *LOGIN):
         release.apply()
-    assert members() == pods(3)
+    assert members(*LOGIN) == pods(3)
+    assert secret.read_text() == generated
+
+
+def test_an_open_release_is_closed_only_on_purpose(release: Release) -> None:
+    own = ("replicaCount=1", "clusterSecret.existingSecret=own")
+    call([binary(), "secret", "new", release.secret("own") / "secret"])
+    assert "kind: Secret" not in rendered(f"--set={own[1]}")
+    release.apply(*own, OPEN)
+    with pytest.raises(HarnessError, match="would lock them out"):
+        release.apply(*own)
+    quorate("queue", "list")
+    release.apply(*own, "open=false")
+    with pytest.raises(HarnessError, match="LOGIN_REFUSED"):
+        quorate("queue", "list", "--json")
+    release.apply(*own)
 
 
 def test_tls_is_turned_on_in_two_upgrades(release: Release) -> None:
-    release.apply()
+    release.apply(OPEN)
     with pytest.raises(HarnessError, match="two upgrades"):
-        release.apply(TLS)
+        release.apply(OPEN, TLS)
     with publishing("plain"):
-        release.apply(TLS, "tls.allowPlaintext=true")
+        release.apply(OPEN, TLS, "tls.allowPlaintext=true")
     with publishing("encrypted", f"--tls-ca={release.secret('tls')}/ca.crt"):
-        release.apply(TLS)
+        release.apply(OPEN, TLS)
     with pytest.raises(HarnessError, match="needs TLS"):
         quorate("queue", "list")
     with pytest.raises(HarnessError, match="two upgrades"):
-        release.apply()
+        release.apply(OPEN)

@@ -1,6 +1,7 @@
 """The Helm chart and kubernetes.yaml under Kubernetes' own controllers. Run it with `just kubernetes`."""
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,10 +15,13 @@ from harness.process import HarnessError, call, wait_for
 
 CHART = ROOT / "deploy" / "helm"
 MANIFEST = ROOT / "deploy" / "kubernetes.yaml"
-# 0.1.0 has neither file, and 0.2.0 has no chart.
-RELEASES = {"0.2.0": "fff3a33", "0.3.0": "62c5145", "0.4.0": "d6a70ba"}
+# 0.1.0 has neither file, and 0.2.0 has no chart. All run with the binary of 0.6.0, which needs no secret.
+RELEASES = {"0.2.0": "fff3a33", "0.3.0": "62c5145", "0.4.0": "d6a70ba", "0.6.0": "53acf877"}
+OLD_IMAGE = "--set=image.tag=released"
+NEW_IMAGE = "--set=image.tag=local"
 HOSTS = [f"quorate-{pod}.quorate-nodes.default.svc" for pod in range(5)]
 LOGIN = ("--user=root", "--password=s3cret")
+ADMIN_KEYS = ("--from-literal=username=root", "--from-literal=password=s3cret")
 RESTART = ("kubectl", "rollout", "restart", "statefulset/quorate")
 
 
@@ -30,6 +34,30 @@ def kube(tmp_path: Path) -> Iterator[Kubernetes]:
 
 def quorate(*arguments: str) -> str:
     return call([binary(), *arguments], env={"QUORATE_ENDPOINT": ",".join(HOSTS[:3])})
+
+
+def add_root(kube: Kubernetes) -> None:
+    """As NOTES.txt says."""
+    command = (
+        "quorate",
+        "user",
+        "add",
+        "root",
+        "--role=admin",
+        "--new-password=s3cret",
+        f"--endpoint={HOSTS[0]}",
+    )
+    call(kube.exec_command("quorate-0", *command), kube.variables("quorate-0"))
+
+
+def cluster_secret(kube: Kubernetes) -> str:
+    return kube.run("kubectl", "get", "secret", "quorate-cluster-secret", "--output=jsonpath={.data.secret}")
+
+
+def create_cluster_secret(kube: Kubernetes) -> None:
+    file = kube.directory / "cluster.secret"
+    quorate("secret", "new", str(file))
+    kube.run("kubectl", "create", "secret", "generic", "quorate-cluster-secret", f"--from-file=secret={file}")
 
 
 def upgrade(kube: Kubernetes, *options: str, chart: Path = CHART) -> None:
@@ -92,13 +120,63 @@ def test_the_manifest_has_the_hook_of_the_chart() -> None:
     )
 
 
+def test_an_install_is_closed_and_its_secret_outlives_it(kube: Kubernetes) -> None:
+    upgrade(kube)
+    rolled_out(kube)
+    with pytest.raises(HarnessError, match="LOGIN_REFUSED"):
+        quorate("queue", "list", "--json")
+    add_root(kube)
+    quorate("queue", "declare", "jobs", *LOGIN)
+    secret = cluster_secret(kube)
+    upgrade(kube)
+    kube.run("helm", "rollback", "quorate")
+    kube.run("helm", "uninstall", "quorate")
+    upgrade(kube)
+    assert cluster_secret(kube) == secret
+
+
+def test_a_release_without_logins_is_upgraded_only_if_it_stays_open(kube: Kubernetes) -> None:
+    upgrade(kube, OLD_IMAGE, chart=released(kube, "0.6.0") / "helm")
+    rolled_out(kube)
+    quorate("queue", "declare", "kept")
+    old = [uid(kube, pod) for pod in range(3)]
+    refused(kube, "would lock them out", "--reuse-values", NEW_IMAGE)
+    assert [uid(kube, pod) for pod in range(3)] == old
+
+    # The rollback comes while a node of 0.6.0 still holds the machine version back.
+    upgrade(kube, "--reuse-values", NEW_IMAGE, "--set=open=true")
+    secret = cluster_secret(kube)
+    wait_for("a new pod 2", lambda: is_replaced(kube, 2, old[2]))
+    becomes(kube, 2, ready=True)
+    kube.run("helm", "rollback", "quorate", "1")
+    rolled_out(kube)
+    kube.run("helm", "rollback", "quorate", "3")
+    rolled_out(kube)
+    assert cluster_secret(kube) == secret
+    assert "kept" in quorate("queue", "list")
+    add_root(kube)
+
+
+def test_a_release_with_logins_is_upgraded_without_a_new_value(kube: Kubernetes) -> None:
+    kube.run("kubectl", "create", "secret", "generic", "admin", *ADMIN_KEYS)
+    upgrade(kube, OLD_IMAGE, "--set=admin.existingSecret=admin", chart=released(kube, "0.6.0") / "helm")
+    rolled_out(kube)
+    take_down(kube, 0)
+    refused(kube, "quorate-2 is not safe to stop", "--reuse-values", NEW_IMAGE)
+    kube.down.clear()
+    rolled_out(kube)
+    upgrade(kube, "--reuse-values", NEW_IMAGE)
+    rolled_out(kube)
+    quorate("queue", "declare", "jobs", *LOGIN)
+
+
 def test_an_upgrade_keeps_the_majority_while_pod_0_is_down(kube: Kubernetes) -> None:
     files = kube.directory
     call([binary(), "tls", "init", ",".join(HOSTS), "--dir", files])
     keys = {"ca.crt": "ca.pem", "tls.crt": f"{HOSTS[0]}.pem", "tls.key": f"{HOSTS[0]}.key"}
     create = ("kubectl", "create", "secret", "generic")
     kube.run(*create, "tls", *(f"--from-file={key}={files / file}" for key, file in keys.items()))
-    kube.run(*create, "admin", "--from-literal=username=root", "--from-literal=password=s3cret")
+    kube.run(*create, "admin", *ADMIN_KEYS)
     options = (*LOGIN, f"--tls-ca={files}/ca.pem")
     upgrade(kube, "--set=admin.existingSecret=admin,tls.existingSecret=tls")
     rolled_out(kube)
@@ -123,15 +201,15 @@ def test_an_upgrade_keeps_the_majority_while_pod_0_is_down(kube: Kubernetes) -> 
     rolled_out(kube)
 
 
-def test_the_manifest_keeps_the_majority_without_a_login_and_stops_as_a_whole(kube: Kubernetes) -> None:
+def test_the_manifest_keeps_the_majority_and_stops_as_a_whole(kube: Kubernetes) -> None:
+    create_cluster_secret(kube)
     kube.run("kubectl", "apply", "-f", MANIFEST)
     rolled_out(kube)
-    quorate("user", "add", "root", "--role=admin", "--new-password=s3cret")
-    quorate("auth", "enable", *LOGIN)
+    add_root(kube)
     take_down(kube, 0)
     old = uid(kube, 2)
     kube.run(*RESTART)
-    waits(kube, 2, old, "quorate-0 is not ready", *LOGIN)
+    waits(kube, 2, old, "quorate-2 is not safe to stop", *LOGIN)
     kube.down.clear()
     rolled_out(kube)
 
@@ -190,6 +268,7 @@ def test_a_single_node_is_rolled_back_but_not_changed_blindly(kube: Kubernetes) 
 def test_five_nodes_shrink_to_three_and_to_one(kube: Kubernetes) -> None:
     upgrade(kube, "--set=replicaCount=5")
     rolled_out(kube)
+    add_root(kube)
     take_down(kube, 0)
     refused(kube, "would remain, and is not ready", "--set=replicaCount=3")
     kube.down.clear()
@@ -197,25 +276,32 @@ def test_five_nodes_shrink_to_three_and_to_one(kube: Kubernetes) -> None:
     for count in (3, 1):
         upgrade(kube, f"--set=replicaCount={count}")
         rolled_out(kube)
-        status = json.loads(call([binary(), "cluster", "status", "--json", f"--endpoint={HOSTS[0]}"]))
+        status = json.loads(call([binary(), "cluster", "status", "--json", f"--endpoint={HOSTS[0]}", *LOGIN]))
         assert len(status["nodes"][0]["members"]) == len(kube.pods()) == count
 
 
 @pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
 def test_a_released_chart_is_upgraded_with_its_values(kube: Kubernetes, version: str) -> None:
-    upgrade(kube, chart=released(kube, version) / "helm")
+    upgrade(kube, OLD_IMAGE, chart=released(kube, version) / "helm")
+    change = ("--reuse-values", NEW_IMAGE, "--set=open=true")
     rolled_out(kube)
     take_down(kube, 0)
-    refused(kube, "quorate-2 is not safe to stop", "--reuse-values")
+    refused(kube, "quorate-2 is not safe to stop", *change)
     kube.down.clear()
     rolled_out(kube)
-    upgrade(kube, "--reuse-values")
+    upgrade(kube, *change)
     rolled_out(kube)
     assert all("lifecycle" in pod["spec"]["containers"][0] for pod in kube.pods().values())
 
 
 @pytest.mark.parametrize("version", RELEASES)
 def test_a_released_manifest_is_upgraded(kube: Kubernetes, version: str) -> None:
-    for manifest in (released(kube, version) / "kubernetes.yaml", MANIFEST):
-        kube.run("kubectl", "apply", "-f", manifest)
+    old = (released(kube, version) / "kubernetes.yaml").read_text()
+    old = re.sub(r"image: quorate:\S+", "image: quorate:released", old)
+    new = MANIFEST.read_text().replace("# - { name: QUORATE_OPEN", "- { name: QUORATE_OPEN")
+    create_cluster_secret(kube)
+    for text in (old, new):
+        (kube.directory / "manifest.yaml").write_text(text)
+        kube.run("kubectl", "apply", "-f", kube.directory / "manifest.yaml")
         rolled_out(kube)
+        quorate("queue", "list")

@@ -43,7 +43,7 @@ def example_libraries() -> Path:
     return fetch.cached(name, lambda directory: fetch.debian_packages(packages, directory))
 
 
-CHART = _suite("chart", 10, download=helm.program)
+CHART = _suite("chart", 11, download=helm.program)
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
 DASHBOARD = _suite("dashboard", 69, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)
