@@ -2,6 +2,7 @@
 
 import json
 import os
+import secrets
 import signal
 import sys
 import tempfile
@@ -52,9 +53,10 @@ class Node:
         management: bool,
         program: Path,
         env: Mapping[str, str] | None,
+        secret_env: Mapping[str, str],
     ) -> None:
         self._program = program
-        self._env = threads_env(index) if env is None else env
+        self._env = {**(threads_env(index) if env is None else env), **secret_env}
         self._management = management
         self.name = f"rabbit@node-{index}" if management else f"node-{index}"
         self.client_port = client_port(index)
@@ -123,14 +125,25 @@ class Cluster:
         management: bool = False,
         program: Path | None = None,
         env: Mapping[str, str] | None = None,
+        has_secret: bool = False,
     ) -> None:
         """With `management`, nodes have the names and the ports that RabbitMQ's tools expect.
 
         `program` replaces `binary()`. `env` replaces `threads_env()`, so an empty one gives default settings.
+        With `has_secret`, the peer port is encrypted, and `cli` acts as the operator. A test needs that if it
+        imports users, because the cluster then requires logins.
         """
         self._program = program or binary()
+        # The variables of the nodes, and of a command that acts as the operator.
+        self.secret_env = {"QUORATE_CLUSTER_SECRET": secrets.token_hex(32)} if has_secret else {}
         self._new_node = partial(
-            Node, data=data, logs=logs, management=management, program=self._program, env=env
+            Node,
+            data=data,
+            logs=logs,
+            management=management,
+            program=self._program,
+            env=env,
+            secret_env=self.secret_env,
         )
         self.nodes = [self._new_node(index) for index in range(3)]
 
@@ -179,7 +192,7 @@ class Cluster:
 
     def cli(self, *arguments: str) -> str:
         endpoints = ",".join(node.address for node in self._running())
-        return call([self._program, *arguments], env={"QUORATE_ENDPOINT": endpoints})
+        return call([self._program, *arguments], env={"QUORATE_ENDPOINT": endpoints, **self.secret_env})
 
     def check(self) -> None:
         for node in self.nodes:
@@ -213,10 +226,11 @@ def running_cluster(
     flags: Sequence[str] = (),
     program: Path | None = None,
     env: Mapping[str, str] | None = None,
+    has_secret: bool = False,
 ) -> Iterator[Cluster]:
     """A new cluster. On exit it is killed and its data removed; a node that crashed is an error."""
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
-        cluster = Cluster(Path(data), logs, management, program, env)
+        cluster = Cluster(Path(data), logs, management, program, env, has_secret)
         for node in cluster.nodes:
             node.flags += flags
         try:

@@ -12,7 +12,7 @@ from ..cluster import binary, drop_broker_settings
 from ..paths import CACHE
 from ..process import HarnessError, call, interrupt_on_stop_signals, is_running, missing_programs
 from . import brokers, tables, zones
-from .brokers import BASELINE, QUORATE, RABBITMQ, ZONES
+from .brokers import BASELINE, QUORATE, RABBITMQ, WITH_SECRET, ZONES
 from .options import Options, parse
 from .rows import FIGURE, FIXED_RATE, MEASURED_LAST, Figures, Row
 
@@ -36,7 +36,7 @@ def main() -> int:
             rows = [row for row in options.rows if row != FIXED_RATE or setting == first_setting]
             for broker in options.brokers if rows else []:
                 _say(f"run {run} of {options.runs}, {setting}, {broker}")
-                directory = logs / f"{run}-{setting}-{broker.lower()}"
+                directory = logs / f"{run}-{setting}-{broker.lower().replace(' ', '-')}"
                 directory.mkdir()
                 measured = _measure(broker, installations[broker], setting, rows, options.seconds, directory)
                 for row in rows:
@@ -70,7 +70,7 @@ def _check_machine(options: Options) -> None:
 
 
 def _install(options: Options) -> dict[str, Path]:
-    installations = {QUORATE: binary()}
+    installations = {QUORATE: binary(), WITH_SECRET: binary()}
     if options.baseline:
         installations[BASELINE] = options.baseline
     if RABBITMQ in options.brokers:

@@ -13,6 +13,7 @@ from . import zones
 QUORATE = "Quorate"
 RABBITMQ = "RabbitMQ"
 BASELINE = "baseline"
+WITH_SECRET = "with a secret"
 LOOPBACK = "loopback"
 ZONES = "zones"
 
@@ -35,9 +36,10 @@ def running(broker: str, installation: Path, setting: str, logs: Path) -> Iterat
         ):
             yield Nodes([amqp_url(port) for port in rabbitmq.CLUSTER_PORTS], [node.pid() for node in nodes])
     else:
+        # Without a secret, nodes on loopback speak plain text.
         with (
             _delays(setting, [peer_port(index) for index in range(3)]) as env,
-            running_cluster(logs, program=installation, env=env) as cluster,
+            running_cluster(logs, program=installation, env=env, has_secret=broker == WITH_SECRET) as cluster,
         ):
             cluster.make_leader(cluster.nodes[0])
             pids = [node.process.pid for node in cluster.nodes if node.process]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from .brokers import BASELINE, LOOPBACK, QUORATE, RABBITMQ, ZONES
+from .brokers import BASELINE, LOOPBACK, QUORATE, RABBITMQ, WITH_SECRET, ZONES
 from .rows import ROWS, Row
 
 # Below this, a time would be the median of very few steps.
@@ -52,17 +52,23 @@ def parse() -> Options:
         metavar="BINARY",
         help="also measure the nodes of this Quorate build, and divide the current build's figures by its",
     )
+    parser.add_argument(
+        "--secret",
+        action="store_true",
+        help="also measure nodes with a cluster secret, and divide their figures by those of plain text",
+    )
     arguments = parser.parse_args()
     if arguments.runs < 1:
         parser.error("--runs must be at least 1")
     if not SECONDS_MIN <= arguments.seconds < math.inf:
         parser.error(f"--seconds must be at least {SECONDS_MIN}")
+    further = {BASELINE: arguments.baseline, WITH_SECRET: arguments.secret}
     return Options(
         runs=arguments.runs,
         seconds=arguments.seconds,
         rows=[row for row in ROWS if row.name in arguments.rows],
         settings=arguments.settings,
-        brokers=[*arguments.brokers, BASELINE] if arguments.baseline else arguments.brokers,
+        brokers=[*arguments.brokers, *(broker for broker, is_chosen in further.items() if is_chosen)],
         baseline=arguments.baseline and arguments.baseline.resolve(),
     )
 

@@ -4,7 +4,7 @@ import math
 import statistics
 from collections.abc import Sequence
 
-from .brokers import BASELINE, QUORATE, RABBITMQ
+from .brokers import BASELINE, QUORATE, RABBITMQ, WITH_SECRET
 from .rows import FIGURE, FIXED_RATE, RESOURCES, Figures, Row
 
 # For a setting, a broker and a row, the figures of each run. Those of a failed run are empty.
@@ -13,16 +13,16 @@ Results = dict[tuple[str, str, Row], list[Figures]]
 UNKNOWN = "unknown"
 # RabbitMQ wins a row if it is better by this factor. A smaller difference is level.
 WIN_FACTOR = 1.05
+# The columns that divide the figure of one kind of nodes by that of another.
+RATIOS = {"ratio to baseline": (QUORATE, BASELINE), "ratio to plain text": (WITH_SECRET, QUORATE)}
 
 
 def comparison(results: Results, settings: Sequence[str], brokers: Sequence[str], rows: Sequence[Row]) -> str:
     """The table "On loopback and across zones", or nothing if it has none of the rows."""
-    has_ratio = QUORATE in brokers and BASELINE in brokers
+    ratios = _measured(RATIOS, brokers)
     columns = []
     for setting in settings:
-        columns += [f"{setting}: {brokers[0]}", *brokers[1:]]
-        if has_ratio:
-            columns.append("ratio to baseline")
+        columns += [f"{setting}: {brokers[0]}", *brokers[1:], *ratios]
     lines = []
     for row in rows:
         if row == FIXED_RATE:
@@ -33,24 +33,22 @@ def comparison(results: Results, settings: Sequence[str], brokers: Sequence[str]
             for broker in brokers:
                 is_bold = broker == RABBITMQ and _wins(runs[broker], runs.get(QUORATE), row.is_time)
                 cells.append(f"**{_median(runs[broker])}**" if is_bold else _median(runs[broker]))
-            if has_ratio:
-                cells.append(_ratio(runs[QUORATE], runs[BASELINE]))
+            cells += [_ratio(runs[dividend], runs[divisor]) for dividend, divisor in ratios.values()]
         lines.append([*cells, f"`{row.options}`"])
     return _table(["measure", *columns, "`quorate bench`"], ["---", *["---:"] * len(columns), "---"], lines)
 
 
 def resources(results: Results, setting: str, brokers: Sequence[str], rows: Sequence[Row]) -> str:
     """The table "Resources and latency", or nothing if it has none of the rows."""
-    titles = {RABBITMQ: "ratio", BASELINE: "ratio to baseline"}
-    others = [broker for broker in titles if broker in brokers and QUORATE in brokers]
-    columns = [*brokers, *(titles[broker] for broker in others)]
+    ratios = _measured({"ratio": (QUORATE, RABBITMQ), **RATIOS}, brokers)
+    columns = [*brokers, *ratios]
     lines = []
     for row in rows:
         for index, (figure, unit) in enumerate(RESOURCES.get(row, {}).items()):
             runs = {broker: _values(results[setting, broker, row], figure) for broker in brokers}
             medians = [_median(runs[broker], f" {unit}") for broker in brokers]
-            ratios = [_ratio(runs[QUORATE], runs[broker]) for broker in others]
-            lines.append(["" if index else f"`{row.options}`", figure, *medians, *ratios])
+            quotients = [_ratio(runs[dividend], runs[divisor]) for dividend, divisor in ratios.values()]
+            lines.append(["" if index else f"`{row.options}`", figure, *medians, *quotients])
     heading = ["`quorate bench --amqp URL,URL,URL` with", "measure", *columns]
     return _table(heading, ["---", "---", *["---:"] * len(columns)], lines)
 
@@ -59,6 +57,10 @@ def number(value: float) -> str:
     """Two significant digits below 100, and three from there."""
     rounded = float(f"{value:.2g}" if value < 100 else f"{value:.3g}")
     return f"{rounded:,.{max(0, 1 - math.floor(math.log10(rounded)))}f}"
+
+
+def _measured(ratios: dict[str, tuple[str, str]], brokers: Sequence[str]) -> dict[str, tuple[str, str]]:
+    return {title: pair for title, pair in ratios.items() if set(pair) <= set(brokers)}
 
 
 def _values(runs: list[Figures], figure: str) -> list[float] | None:
