@@ -59,7 +59,7 @@ def main() -> None:
     with (
         tempfile.TemporaryDirectory(dir=CACHE) as logs,
         rabbitmq.running_rabbitmq(prefix, Path(logs), PORT, plugins),
-        running_cluster(Path(logs)) as cluster,
+        running_cluster(Path(logs), has_secret=True) as cluster,
     ):
         for queue_type in ("quorum", "classic"):
             times: dict[str, list[float]] = {"migrate": [], "shovel": []}

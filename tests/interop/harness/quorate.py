@@ -42,7 +42,8 @@ def running_quorate(
     role: str, logs: Path, management: bool = False, partitions: int = 0
 ) -> Iterator[Quorate]:
     """With `partitions`, or else QUORATE_PARTITIONS, every queue of the vhost `/` is in a placement."""
-    with running_cluster(logs, management) as cluster:
+    # A suite of the management API may import users.
+    with running_cluster(logs, management, has_secret=management) as cluster:
         if partitions := partitions_in_force(partitions):
             cluster.cli("placement", "create", "all", "--partitions", str(partitions))
             cluster.cli("placement", "default", "all")

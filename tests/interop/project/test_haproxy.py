@@ -22,7 +22,7 @@ OFFSET = 10_000
 
 @pytest.fixture(params=["send-proxy", "send-proxy-v2"])
 def node(request: pytest.FixtureRequest, logs: Path, tmp_path: Path) -> Iterator[Process]:
-    """A node on which TLS is optional, behind haproxy."""
+    """An open node on which TLS is optional, behind haproxy."""
     call([binary(), "tls", "init", "localhost", "--dir", tmp_path])
     flags = {
         "data": tmp_path / "data",
@@ -39,7 +39,8 @@ def node(request: pytest.FixtureRequest, logs: Path, tmp_path: Path) -> Iterator
         config += f"listen {name}\n bind {HOST}:{port + OFFSET}\n"
         config += f" server node {HOST}:{port} source {PROXY_SOURCE} check {request.param}\n"
     (tmp_path / "haproxy.cfg").write_text(config)
-    serve = [str(binary()), "serve", "--standalone", *(f"--{flag}={value}" for flag, value in flags.items())]
+    serve = [str(binary()), "serve", "--standalone", "--open"]
+    serve += [f"--{flag}={value}" for flag, value in flags.items()]
     with Process(serve, logs / "node.log", threads_env()) as node:
         wait_for("the node", lambda: "listening" in node.output())
         call([binary(), "queue", "declare", "jobs"])

@@ -124,8 +124,12 @@ def both(request: pytest.FixtureRequest) -> Iterator[Brokers]:
     plugins = [f"rabbitmq_{name}" for name in names]
     with (
         rabbitmq.running_rabbitmq(prefix, logs, PORT, plugins, "\n".join([*config, ""])) as rabbit,
-        running_cluster(logs) as cluster,
+        running_cluster(logs, has_secret=True) as cluster,
+        pytest.MonkeyPatch.context() as patch,
     ):
+        # The first migration imports guest, and from then on every command needs a login.
+        for name, value in cluster.secret_env.items():
+            patch.setenv(name, value)
         yield Brokers(rabbit, cluster, logs)
 
 

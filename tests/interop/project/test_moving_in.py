@@ -30,6 +30,8 @@ BACKLOG = range(20_000)
 LATE_ON_RABBITMQ = range(20_000, 21_000)
 ON_QUORATE = range(21_000, 22_000)
 PASSWORD = "imported"
+# Definitions with users make the cluster require logins.
+ROOT_LOGIN = ("--user=root", f"--password={PASSWORD}")
 
 
 def user(name: str, tags: list[str], limits: Json) -> Json:
@@ -139,13 +141,14 @@ def test_quorate_imports_the_export_of_rabbitmq(rabbit: RabbitMq, cluster: Clust
     rabbit.rabbitmqctl(["import_definitions", write(logs, DEFINITIONS)])
     theirs = export_of(rabbit, logs)
     cluster.cli("definitions", "import", write(logs, theirs))
-    assert missing(DEFINITIONS, json.loads(cluster.cli("definitions", "export"))) == []
+    assert missing(DEFINITIONS, json.loads(cluster.cli("definitions", "export", *ROOT_LOGIN))) == []
 
     federation = {"name": "federated", **rule("^orders", {"federation-upstream-set": "all"})}
     with pytest.raises(HarnessError, match=r"(?s)exited with 1:.*federation-upstream-set"):
-        cluster.cli("definitions", "import", write(logs, {**theirs, "policies": in_shop(federation)}))
+        cluster.cli(
+            "definitions", "import", write(logs, {**theirs, "policies": in_shop(federation)}), *ROOT_LOGIN
+        )
 
-    cluster.cli("auth", "enable")
     check_policy_and_topic_permissions(cluster.nodes[0].amqp_port)
 
 
@@ -155,12 +158,12 @@ def test_rabbitmq_imports_the_export_of_quorate(rabbit: RabbitMq, cluster: Clust
         {"name": "native", **rule("^mails", {"backoff_initial_ms": 500})},
     )
     cluster.cli("definitions", "import", write(logs, DEFINITIONS))
-    cluster.cli("definitions", "import", write(logs, {"policies": native}))
-    cluster.cli("user", "add", "native", "--password=argon2id")
-    cluster.cli("quota", "set", "vhost", "/", "--bytes=1GiB", "--channels=10")
-    cluster.cli("queue", "declare", "native")
+    cluster.cli("definitions", "import", write(logs, {"policies": native}), *ROOT_LOGIN)
+    cluster.cli("user", "add", "native", "--new-password=argon2id", *ROOT_LOGIN)
+    cluster.cli("quota", "set", "vhost", "/", "--bytes=1GiB", "--channels=10", *ROOT_LOGIN)
+    cluster.cli("queue", "declare", "native", *ROOT_LOGIN)
 
-    ours = json.loads(cluster.cli("definitions", "export"))
+    ours = json.loads(cluster.cli("definitions", "export", *ROOT_LOGIN))
     rabbit.rabbitmqctl(["import_definitions", write(logs, ours)])
     theirs = export_of(rabbit, logs)
     assert missing(DEFINITIONS, theirs) == []
