@@ -44,7 +44,7 @@ test *ARGS:
 test-all *ARGS:
     cargo test --workspace {{ARGS}}
 
-# The long tier, or some of its PARTS: tests, simulation, processes, clients, package, cost (needs root)
+# The long tier, or some of its PARTS: tests, simulation, processes, clients, package, containers, cost (needs root)
 test-long *PARTS:
     .ci/long {{PARTS}}
 
@@ -235,6 +235,9 @@ kubernetes *ARGS:
     tools=$PWD/target/kubernetes-1.34.3
     [ -x "$tools/bin/helm" ] || micromamba create --yes --quiet --prefix "$tools" --channel conda-forge \
         kubernetes-server=1.34.3 kubernetes-client=1.34.3 kubernetes-helm=4.2.0 etcd
+    # The last release without a cluster secret.
+    QUORATE_BIN_OLD=${QUORATE_BIN_OLD:-$(.ci/released 53acf877)}
+    export QUORATE_BIN_OLD
     . tests/interop/venv.sh
     PATH=$tools/bin:$PATH unshare --net --mount pytest -v -p no:cacheprovider tests/interop/project/test_rollouts.py {{ARGS}}
 

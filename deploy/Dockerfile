@@ -65,9 +65,8 @@ RUN ln -s rabbitmq-diagnostics /usr/local/bin/rabbitmqctl \
 VOLUME /var/lib/rabbitmq
 EXPOSE 5671 5672 15671 15672 15692
 # The data is below both directories that compose files mount. No address depends on the container's host name.
-# As in RabbitMQ, the web port answers under every name, which turns the check against DNS rebinding off.
 ENV QUORATE_BIND=0.0.0.0 QUORATE_DATA=/var/lib/rabbitmq/mnesia/quorate QUORATE_AMQP_PORT=5672 QUORATE_WEB_PORT=15672 \
-    QUORATE_STANDALONE=true QUORATE_RABBITMQ_DEFAULTS=true QUORATE_ADVERTISE_HOST=127.0.0.1 QUORATE_WEB_HOST=*
+    QUORATE_STANDALONE=true QUORATE_RABBITMQ_DEFAULTS=true QUORATE_ADVERTISE_HOST=127.0.0.1
 HEALTHCHECK --interval=2s --timeout=4s --start-period=30s --retries=5 CMD ["rabbitmq-diagnostics", "ping"]
 CMD ["rabbitmq-server"]
 
@@ -79,7 +78,8 @@ VOLUME /var/lib/quorate
 # 7400 clients (gRPC), 7401 other nodes (gRPC; never publish it), 7480 health and metrics (HTTP), 5672 AMQP,
 # 7407 HTTP API, 7402 line protocol, 6379 Redis, 7405 and 7406 ZeroMQ
 EXPOSE 5672 6379 7400 7401 7402 7405 7406 7407 7480
-# The server listens on loopback by default, which is unreachable from outside a container.
+# The server listens on loopback by default, which is unreachable from outside a container. With this address, a node needs
+# the cluster's secret or --standalone, and its clients need a login: see docs/install.md.
 ENV QUORATE_BIND=0.0.0.0 QUORATE_DATA=/var/lib/quorate QUORATE_AMQP_PORT=5672 QUORATE_WEB_PORT=7407 \
     QUORATE_LINE_PORT=7402 QUORATE_REDIS_PORT=6379 QUORATE_ZMQ_IN_PORT=7405 QUORATE_ZMQ_OUT_PORT=7406
 # Healthy means that the node is in a cluster with a leader. Needs no curl: bash opens the connection.

@@ -12,11 +12,11 @@
 #
 # With `-f deploy/compose.yaml` it is the same project, `deploy`, with the same volumes.
 #
-# For production put each node on a machine of its own: three nodes on one disk
-# survive the crash of a node, not that of the disk.
+# Clients need no login, so publish no port beyond 127.0.0.1. compose.secure.yaml has logins and TLS. For production put each
+# node on a machine of its own (docs/first-cluster.md): three nodes on one disk survive the crash of a node, not that of the disk.
 #
-# Nodes speak to each other on the peer port, by service name, inside a private
-# network; that port is not published. Any one node is enough as a client's endpoint:
+# Nodes speak to each other on the peer port, by service name. That port is not published, and admits only nodes with the
+# cluster's secret, which the service `secret` writes once. Any one node is enough as a client's endpoint:
 #
 #   on the host                        127.0.0.1:7400, 127.0.0.1:7410, 127.0.0.1:7420
 #   on the network `deploy_cluster`    quorate-1:7400, quorate-2:7400, quorate-3:7400
@@ -27,7 +27,7 @@
 # The first node's dashboard and management API are also on 15672 of the host. If that port is taken, set
 # QUORATE_MANAGEMENT_PORT to another, or to 0 for any. A range of ports does not work: Docker takes the next one at every start.
 
-x-node: &node
+x-image: &image
   image: ${QUORATE_IMAGE:-quorate:local}
   build:
     context: ..
@@ -37,7 +37,15 @@ x-node: &node
       QUORATE_BUILD: ${QUORATE_BUILD:-source}
       QUORATE_COMMIT: ${QUORATE_COMMIT:-unknown}
       BUILD_IMAGE: ${QUORATE_BUILD_IMAGE:-rust:1-slim-bookworm}
+
+x-node: &node
+  <<: *image
+  depends_on:
+    secret: { condition: service_completed_successfully }
   environment: &environment
+    QUORATE_CLUSTER_SECRET_FILE: /secret/cluster.secret
+    # Admits clients without a login: those of this machine, and the containers on the network `cluster`.
+    QUORATE_OPEN: "true"
     # The first members, the same list on each. A node with data looks there for members that have moved.
     QUORATE_PEERS: quorate-1:7401,quorate-2:7401,quorate-3:7401
     # Taken from the environment, if it is set there.
@@ -74,40 +82,48 @@ x-monitoring: &monitoring
   logging: *logging
 
 services:
+  secret:
+    <<: *image
+    # It keeps an existing file. A volume that is first mounted here belongs to the image's user.
+    command: secret new /var/lib/quorate/cluster.secret
+    volumes: ["secret:/var/lib/quorate"]
+    network_mode: none
+    healthcheck: { disable: true }
+
   quorate-1:
     <<: *node
     command: serve --name quorate-1 --advertise-peer quorate-1:7401 --advertise-client 127.0.0.1:7400
-    volumes: ["quorate-1:/var/lib/quorate"]
+    volumes: ["quorate-1:/var/lib/quorate", "secret:/secret:ro"]
     ports: ["127.0.0.1:7400:7400", "127.0.0.1:7480:7480", "127.0.0.1:5672:5672",
       "127.0.0.1:7402:7402", "127.0.0.1:7404:6379", "127.0.0.1:7405-7407:7405-7407",
       "127.0.0.1:${QUORATE_MANAGEMENT_PORT:-15672}:7407"]
   quorate-2:
     <<: *node
     command: serve --name quorate-2 --advertise-peer quorate-2:7401 --advertise-client 127.0.0.1:7410
-    volumes: ["quorate-2:/var/lib/quorate"]
+    volumes: ["quorate-2:/var/lib/quorate", "secret:/secret:ro"]
     ports: ["127.0.0.1:7410:7400", "127.0.0.1:7490:7480", "127.0.0.1:5673:5672",
       "127.0.0.1:7412:7402", "127.0.0.1:7414:6379", "127.0.0.1:7415-7417:7405-7407"]
   quorate-3:
     <<: *node
     command: serve --name quorate-3 --advertise-peer quorate-3:7401 --advertise-client 127.0.0.1:7420
-    volumes: ["quorate-3:/var/lib/quorate"]
+    volumes: ["quorate-3:/var/lib/quorate", "secret:/secret:ro"]
     ports: ["127.0.0.1:7420:7400", "127.0.0.1:7500:7480", "127.0.0.1:5674:5672",
       "127.0.0.1:7422:7402", "127.0.0.1:7424:6379", "127.0.0.1:7425-7427:7405-7407"]
 
   dr-1:
     <<: *standby
     command: serve --name dr-1 --advertise-peer dr-1:7401 --advertise-client 127.0.0.1:7430
-    volumes: ["dr-1:/var/lib/quorate"]
+    volumes: ["dr-1:/var/lib/quorate", "secret:/secret:ro"]
     ports: ["127.0.0.1:7430:7400", "127.0.0.1:5675:5672"]
   dr-2:
     <<: *standby
     command: serve --name dr-2 --advertise-peer dr-2:7401 --advertise-client 127.0.0.1:7440
-    volumes: ["dr-2:/var/lib/quorate"]
+    volumes: ["dr-2:/var/lib/quorate", "secret:/secret:ro"]
     ports: ["127.0.0.1:7440:7400", "127.0.0.1:5676:5672"]
   dr-3:
     <<: *standby
     command: serve --name dr-3 --advertise-peer dr-3:7401 --advertise-client 127.0.0.1:7450
-    volumes: ["dr-3:/var/lib/quorate"]
+    volumes: ["dr-3:/var/lib/quorate", "secret:/secret:ro"]
     ports: ["127.0.0.1:7450:7400", "127.0.0.1:5677:5672"]
 
   prometheus:
@@ -132,6 +148,7 @@ networks:
   cluster: {}
 
 volumes:
+  secret:
   quorate-1:
   quorate-2:
   quorate-3:

@@ -16,6 +16,9 @@ x-node: &node
   environment:
     # Beside it, in the same volume, there is room for an audit log.
     QUORATE_DATA: /var/lib/quorate/data
+    # The cluster holds only test data, and its clients have no login. Variables, because an older image refuses unknown flags.
+    QUORATE_CLUSTER_SECRET: the-public-secret-of-the-fault-tests
+    QUORATE_OPEN: "true"
   restart: "no"
   # Longer than the server's own deadline for leaving in order (20 s).
   stop_grace_period: 30s
