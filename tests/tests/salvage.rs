@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result};
@@ -152,5 +154,29 @@ async fn a_due_message_without_a_route_is_salvaged_once_it_has_one() -> Result<(
     run(&cluster, "bind later jobs --key jobs")?.exits(0)?;
     run(&cluster, &salvage)?.exits(0)?;
     assert_eq!(ready_messages(&cluster, "jobs").await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_its_owner_can_read_the_working_copy() -> Result<()> {
+    let (cluster, mut lost) = clusters("").await?;
+    lost.kill(0).await?;
+    // Copying a pipe never ends, so the working copy stays.
+    let pipe = lost.node_dir(0).join("data/pipe");
+    assert!(Command::new("mkfifo").arg(pipe).status()?.success());
+    let scratch = tempfile::tempdir()?;
+    let mut salvage = Command::new(quorate_tests::program::path()?)
+        .args(["salvage", "--all", "--endpoint", &cluster.endpoint(0)])
+        .arg(lost.node_dir(0))
+        .env("TMPDIR", scratch.path())
+        .spawn()?;
+    let has_store = |files: &BTreeMap<PathBuf, _>| files.keys().any(|path| path.ends_with("copy/data"));
+    let copied = async || files_below(scratch.path()).ok().filter(has_store);
+    let files = cluster.wait_until("the copy", copied).await;
+    salvage.kill()?;
+    salvage.wait()?;
+    for path in files?.keys() {
+        assert_eq!(path.metadata()?.mode() & 0o077, 0, "{}", path.display());
+    }
     Ok(())
 }

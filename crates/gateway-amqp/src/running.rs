@@ -20,6 +20,7 @@ use amq_protocol::types::ShortString;
 use bytes::Bytes;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::Charge;
+use quorate_node::panics::Scope;
 use tokio::task::{JoinError, JoinSet, unconstrained};
 
 use crate::connection::Connection;
@@ -171,7 +172,7 @@ impl Connection {
         // A yield for fairness would let a later method submit first.
         match pin!(unconstrained(&mut task)).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(done) => self.running.done.push_back(done),
-            Poll::Pending => drop(self.running.tasks.spawn(task)),
+            Poll::Pending => drop(self.running.tasks.spawn(Scope::current().around(task))),
         }
     }
 

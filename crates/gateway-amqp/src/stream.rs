@@ -12,6 +12,7 @@ use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use quorate_node::activity::Count;
 use quorate_node::broker::{Claim, ReadOptions, StreamMessage, StreamPage, StreamReader, Unsettled};
 use quorate_node::connection::Connection as Handle;
+use quorate_node::panics;
 use quorate_node::session::Subscription;
 use quorate_node::types::{ConsumerId, QueueId, QueueName, Timestamp};
 use quorate_node::{BrokerError, Class};
@@ -153,7 +154,7 @@ impl Streams {
     /// Reads until a page has a message.
     fn read(&mut self, handle: &Arc<Handle>, id: ConsumerId, mut reader: StreamReader) -> AbortHandle {
         let handle = Arc::clone(handle);
-        self.reads.spawn(async move {
+        self.reads.spawn(panics::inherit(async move {
             loop {
                 match reader.next_page().await {
                     Ok(page) if page.messages.is_empty() => {}
@@ -170,7 +171,7 @@ impl Streams {
                     Err(error) => return (id, Err(error)),
                 }
             }
-        })
+        }))
     }
 }
 

@@ -16,6 +16,7 @@ use quorate_http2::Cork;
 use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::connection::{LoggedIn, Logins};
 use quorate_node::memory::Use;
+use quorate_node::panics::{Adopted, Scope, Scoped};
 use quorate_node::socket::{ChargedBody, Control, Socket};
 use quorate_node::types::{Role, VhostName};
 use quorate_node::{Broker, BrokerError};
@@ -43,6 +44,8 @@ pub(crate) struct Connection {
     io: Cork<Socket>,
     client: Arc<Client>,
     ended: Fuse<BoxFuture<'static, ()>>,
+    /// tonic spawns the task of a connection, which begins with a read or a write.
+    task: Option<Adopted>,
 }
 
 /// The other end of a connection.
@@ -76,7 +79,14 @@ impl Connection {
             io: Cork::new(socket),
             ended: ended.boxed().fuse(),
             client,
+            task: None,
         }
+    }
+
+    fn io(&mut self) -> Pin<&mut Cork<Socket>> {
+        self.task
+            .get_or_insert_with(|| Scope::of(&self.client.socket).adopt_task());
+        Pin::new(&mut self.io)
     }
 }
 
@@ -173,7 +183,7 @@ where
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
+    type Future = Scoped<BoxFuture<'static, Result<S::Response, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.0.poll_ready(context)
@@ -182,12 +192,13 @@ where
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let fresh = self.clone();
         let mut ready = std::mem::replace(self, fresh);
-        Box::pin(async move {
-            let client = request
-                .extensions()
-                .get::<Arc<Client>>()
-                .cloned()
-                .expect("every connection has its client");
+        let client = request
+            .extensions()
+            .get::<Arc<Client>>()
+            .cloned()
+            .expect("every connection has its client");
+        let scope = Scope::of(&client.socket);
+        scope.around(Box::pin(async move {
             client.socket.note_request();
             let account = client.socket.account().clone();
             let authorization = request.headers_mut().remove(header::AUTHORIZATION);
@@ -206,6 +217,7 @@ where
             Ok(match admitted {
                 Ok(held) => ready.0.call(request).await?.map(|body| {
                     // The call holds its login until its response ends.
+                    let body = Scope::current().around(body);
                     Body::new(ChargedBody::new(body, account, held).map_err(move |status| {
                         let _ = &caller;
                         status
@@ -213,7 +225,7 @@ where
                 }),
                 Err(error) => error::status(&error, &Addresses::default()).into_http(),
             })
-        })
+        }))
     }
 }
 
@@ -234,7 +246,7 @@ impl AsyncRead for Connection {
         if self.ended.is_terminated() || self.ended.poll_unpin(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
-        Pin::new(&mut self.io).poll_read(context, buffer)
+        self.io().poll_read(context, buffer)
     }
 }
 
@@ -244,7 +256,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write(context, bytes)
+        self.io().poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -252,7 +264,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.io).poll_write_vectored(context, slices)
+        self.io().poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {

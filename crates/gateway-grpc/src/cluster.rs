@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use quorate_node::metrics::Usage;
 use quorate_node::monitoring;
+use quorate_node::panics;
 use quorate_node::types::{NodeId, Role};
 use quorate_node::{Backup, Broker, BrokerError};
 use quorate_proto::v1;
@@ -215,7 +216,7 @@ pub(crate) async fn backup(request: Request<v1::BackupRequest>) -> Answer<Backup
         .await;
     let backup = backup.map_err(|error| error::status(&error, &Addresses::of(&request)))?;
     let (answers, stream) = mpsc::channel(2);
-    tokio::spawn(async move {
+    panics::spawn(async move {
         if let Err(status) = send_backup(&broker, backup, &answers).await {
             // No timeout: without the error, the stream would end as if the file were complete.
             #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]

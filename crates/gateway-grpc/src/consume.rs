@@ -14,6 +14,7 @@ use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::broker::Order;
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
+use quorate_node::panics;
 use quorate_node::session::{Event, Leases, Prefetch, Session, Subscription};
 use quorate_node::types::{CREDIT_MAX, ConsumerId, SessionId, VhostName};
 use quorate_node::{Broker, BrokerError};
@@ -80,7 +81,7 @@ pub(crate) fn run(
         sender,
         broker: broker.clone(),
     };
-    tokio::spawn(async move {
+    panics::spawn(async move {
         match Box::pin(serve(&broker, &vhost, &addresses, served_by, requests, &answers)).await {
             Ok(()) => {}
             Err(End::Told(error)) => {

@@ -15,6 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::broker::{Publication, Publish, Publisher};
+use quorate_node::panics;
 use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -49,7 +50,7 @@ pub(crate) fn run(
     frames: Messages,
 ) -> impl Stream<Item = Result<v1::PublishStreamResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
-    tokio::spawn(async move {
+    panics::spawn(async move {
         if let Err(status) = serve(&broker, &vhost, &addresses, served_by, frames, &answers).await {
             #[expect(clippy::let_underscore_must_use, reason = "the client has gone")]
             let _ = tokio::time::timeout(STALL, answers.send(Err(status))).await;

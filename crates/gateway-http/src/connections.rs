@@ -10,12 +10,13 @@ use axum::http::{HeaderMap, HeaderValue, Request, header};
 use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use quorate_node::connection::{LoggedIn, Logins};
 use quorate_node::listener::{Listener, Opening, Task};
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
+use quorate_node::panics::Scope;
 use quorate_node::socket::{Buffered, ChargedBody, Control, LOGIN_WITHIN, Socket};
 use quorate_node::{Broker, BrokerError};
 use tower::ServiceExt as _;
@@ -53,6 +54,16 @@ pub struct Client {
 /// The memory of a request, as its extension. It counts until the handler has responded.
 #[derive(Clone, Default)]
 pub struct RequestMemory(Arc<Mutex<Vec<Charge>>>);
+
+/// Spawns the requests of an HTTP/2 connection, in its scope.
+#[derive(Clone)]
+struct Executor(Scope);
+
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, request: F) {
+        tokio::spawn(self.0.clone().around(Box::pin(request)));
+    }
+}
 
 impl RequestMemory {
     /// Adds a charge.
@@ -118,7 +129,7 @@ async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: 
         true => ALLOWANCE_BYTES,
         false => HEAD_BYTES_MAX,
     };
-    let mut builder = auto::Builder::new(TokioExecutor::new());
+    let mut builder = auto::Builder::new(Executor(Scope::of(&control)));
     builder
         .http1()
         .timer(TokioTimer::new())

@@ -174,7 +174,7 @@ impl Metrics {
                 exposition::render(&quorate_node::metrics::collect(&broker)) + &text
             };
             // Discarded: None is answered as an error.
-            return tokio::task::spawn_blocking(render).await.ok();
+            return quorate_node::panics::spawn_blocking(render).await.ok();
         }
         Some(text)
     }

@@ -177,6 +177,8 @@ impl Connection {
     }
 
     async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
+        // The login of a certificate ends, also if the password is wrong.
+        self.handle.take_if(|_| self.broker.certificate_name().is_some());
         let (broker, vhost) = self.broker.login_to_vhost(password).await?;
         self.handle = Some(Handle::open(&broker, vhost, String::new()).await?);
         Ok(())

@@ -77,7 +77,7 @@ impl Upgrade {
     /// The response that switches the protocol. `serve` then runs as a task.
     pub(crate) fn accept(self, serve: impl FnOnce(Frames) -> Task + Send + 'static) -> Response {
         let Self { upgraded, accept_key } = self;
-        tokio::spawn(async move {
+        quorate_node::panics::spawn(async move {
             if let Some(socket) = quorate_gateway_http::upgraded(upgraded).await {
                 serve(Frames::new(socket)).await;
             }

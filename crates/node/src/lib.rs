@@ -54,7 +54,7 @@ pub use clients::{connection, pubsub};
 pub use common::{audit, config, content, error, wait};
 pub use controllers::{issuers, schedule};
 pub use monitoring::metrics;
-pub use net::{listener, memory, socket, tls};
+pub use net::{listener, memory, panics, socket, tls};
 pub use services::{admin, relay, session};
 pub use shard::journal;
 pub use shard::stats::{activity, rates};
@@ -65,7 +65,7 @@ pub use groups::{SUPERSEDED_PREFIX, UNUSED_PREFIX};
 pub use node::{Failure, Node, StartError};
 pub use quorate_raft::{
     Backup, BackupSection, ENGINE_LOG_FILTER, LogEngine, OpenError, RESTORE_FILE, Recovery, Stage,
-    StoredGroup, Survivors, Transition, panic_is_caught, restore,
+    StoredGroup, Survivors, Transition, panic_is_caught, private, restore,
 };
 
 pub use controllers::watermarks::memory_limit;

@@ -97,6 +97,7 @@ mod config;
 mod consensus;
 mod contact;
 mod contents;
+pub mod critical;
 mod divergence;
 mod duty_cycle;
 mod election_hold;
@@ -157,7 +158,7 @@ pub use log_end::LogEnd;
 pub use log_store::Appended;
 pub use quorate_storage::{
     Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, RESTORE_FILE, ShardDirs,
-    panic_is_caught, restore,
+    panic_is_caught, private, restore,
 };
 pub use recovery::{Recovery, Survivors, check_clock};
 pub use redundancy::{Condition, Redundancy};

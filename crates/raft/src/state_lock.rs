@@ -1,6 +1,10 @@
 //! The lock of the replicated state.
 
+use std::ops::{Deref, DerefMut};
+
 use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard, RecursiveRwLockWriteGuard};
+
+use crate::critical::Section;
 
 /// A read-write lock on which a waiting writer blocks new readers, except nested ones.
 ///
@@ -10,6 +14,12 @@ pub(crate) struct StateLock<T> {
     /// Held while waiting for `value`.
     next: Mutex<()>,
     value: RecursiveRwLock<T>,
+}
+
+/// The lock is not poisoned, so a panic under this guard must stop the node.
+pub(crate) struct WriteGuard<'a, T> {
+    value: RecursiveRwLockWriteGuard<'a, T>,
+    _critical: Section,
 }
 
 impl<T> StateLock<T> {
@@ -31,9 +41,26 @@ impl<T> StateLock<T> {
         self.value.read()
     }
 
-    pub(crate) fn write(&self) -> RecursiveRwLockWriteGuard<'_, T> {
+    pub(crate) fn write(&self) -> WriteGuard<'_, T> {
         let _next = self.next.lock();
-        self.value.write()
+        WriteGuard {
+            value: self.value.write(),
+            _critical: Section::enter(),
+        }
+    }
+}
+
+impl<T> Deref for WriteGuard<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T> DerefMut for WriteGuard<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.value
     }
 }
 

@@ -192,6 +192,7 @@ async fn run_bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginOptions)
         let cluster = engine
             .apply(Cluster::builder(BENCH_NODES as usize))
             .default_threads()
+            .allow_panics()
             .binary(this_program()?)
             .start()
             .await?;

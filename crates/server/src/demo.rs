@@ -65,7 +65,7 @@ struct Story {
 
 async fn demonstrate(args: &DemoArgs) -> Result<(), Fatal> {
     let mut progress = Progress::new(false);
-    let nodes = Cluster::builder(3).default_threads();
+    let nodes = Cluster::builder(3).default_threads().allow_panics();
     let mut builder = args.engine.apply(nodes).binary(this_program()?);
     if args.keep {
         let directory = kept_directory()?;

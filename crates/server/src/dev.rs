@@ -3,7 +3,7 @@
 //! Each node is a separate process with its own ports, so killing or suspending one behaves as in a real deployment.
 //! Nodes are not restarted.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
@@ -70,7 +70,8 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let mut builder = args
         .engine
         .apply(Cluster::builder(nodes.into()))
-        .default_threads();
+        .default_threads()
+        .allow_panics();
     let takes = |standard| args.first_port == FIRST_PORT && is_free(standard);
     let mut amqp_urls = Vec::new();
     for (node, standard) in (STANDARD_AMQP_PORT..).take(nodes.into()).enumerate() {
@@ -208,7 +209,9 @@ fn check_free(ports: &[Ports]) -> Result<(), Fatal> {
 /// Locks the data directory, so that a second `quorate dev` fails with one line instead of the logs of its nodes.
 fn lock(data: &Path) -> Result<Option<File>, Fatal> {
     // A directory that cannot be created or locked is left to the nodes, whose errors name the cause.
-    let dir = fs::create_dir_all(data).and_then(|()| File::open(data)).ok();
+    let dir = quorate_node::private::create_dir(data)
+        .and_then(|()| File::open(data))
+        .ok();
     match dir.as_ref().map(File::try_lock) {
         Some(Err(TryLockError::WouldBlock)) => Err(Fatal::new(
             Exit::Failed,
@@ -278,7 +281,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let count = |asked| node_count(asked, data.path());
         assert_eq!([count(None), count(Some(6))], [Ok(3), Ok(6)]);
-        fs::create_dir(data.path().join("node-5")).unwrap();
+        std::fs::create_dir(data.path().join("node-5")).unwrap();
         assert_eq!([count(None), count(Some(6))], [Ok(6), Ok(6)]);
         assert!(count(Some(3)).unwrap_err().contains("has 6"));
     }

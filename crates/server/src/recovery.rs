@@ -3,12 +3,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anstream::println;
 use clap::Args;
+use quorate_node::private;
 use quorate_node::types::ShardId;
 use quorate_node::{Backup, Failure, Node, RESTORE_FILE, Recovery, StartError, Survivors, restore};
 use serde::{Deserialize, Serialize};
@@ -123,16 +123,8 @@ fn copy_pipe(data: &Path, recovery: &mut Option<Recovery>) -> Result<Option<Pipe
                 || fs::metadata(&file).is_ok_and(|it| !it.is_file() && !it.is_dir()) =>
         {
             let (mut source, copy) = (open(file)?, PipeCopy(data.join(RESTORE_FILE)));
-            // Owner only: the backup contains every message.
-            let create = || {
-                File::options()
-                    .write(true)
-                    .create(true)
-                    .truncate(true)
-                    .mode(0o600)
-                    .open(&copy.0)
-            };
-            let copied = fs::create_dir_all(data).and_then(|()| io::copy(&mut source, &mut create()?));
+            let copied = private::create_dir(data)
+                .and_then(|()| io::copy(&mut source, &mut private::create_file(&copy.0)?));
             copied.map_err(|error| {
                 Fatal::new(
                     Exit::Storage,

@@ -5,6 +5,8 @@
 //! apart from the messages of an interrupted request.
 
 use std::collections::BTreeSet;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,6 +14,7 @@ use clap::Args;
 use quorate_cli::Reconciliation;
 use quorate_client::recovery::{self as wire, SalvageRequest, SalvageResponse, SalvagedMessage};
 use quorate_client::{Client, Cluster, Error, Result};
+use quorate_node::private;
 use quorate_node::types::{Destination, Fork, MessageId, StoredMessage, Timestamp};
 use quorate_node::{OpenError, SUPERSEDED_PREFIX, StartError, StoredGroup, UNUSED_PREFIX};
 use serde::Serialize;
@@ -309,7 +312,11 @@ async fn open(dir: &Path) -> Result<Option<Opened>> {
     let failed = |error: &dyn std::fmt::Display| {
         unreadable(dir, format_args!("{error}; it is read from a copy in TMPDIR"))
     };
-    let scratch = TempDir::with_prefix("quorate-salvage-").map_err(|error| failed(&error))?;
+    let scratch = tempfile::Builder::new()
+        .prefix("quorate-salvage-")
+        .permissions(Permissions::from_mode(private::DIR_MODE))
+        .tempdir()
+        .map_err(|error| failed(&error))?;
     match StoredGroup::open(dir.to_owned(), scratch.path().join("copy")).await {
         Ok(group) => Ok(Some(Opened {
             group,

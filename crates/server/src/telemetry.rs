@@ -6,6 +6,7 @@ use std::{io, panic};
 use clap::ValueEnum;
 use quorate_node::ENGINE_LOG_FILTER;
 use quorate_node::access::{AUDIT_TARGET, without_tokens};
+use quorate_node::panics::{self, Closed};
 use serde::Serialize;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
@@ -131,15 +132,19 @@ fn directive(text: &str) -> String {
 
 /// Exits the process on a panic in any task: a panic is a broken invariant, and the node must not run on without that
 /// task. No confirmed data depends on a clean shutdown. Panics of the storage engine are exempt: they are caught and
-/// reported as damaged data or a disk failure. So are those of the library that matches patterns. A panic in a read-only handler is logged, and fails only its request.
+/// reported as damaged data or a disk failure. So are those of the library that matches patterns. A panic while one
+/// client is served is logged, and [closes only its connection](panics).
 fn stop_on_panic() {
     panic::set_hook(Box::new(|panic| {
         if quorate_node::panic_is_caught() || quorate_node::types::Pattern::catches_panic() {
             return;
         }
         let bug = format!("bug: {panic}\n{}", std::backtrace::Backtrace::capture());
-        if quorate_node::admin::panic_fails_only_a_read() {
-            return tracing::error!("{bug}");
+        if let Some(Closed { protocol, client }) = panic.location().and_then(panics::confine) {
+            let client = client.map(tracing::field::display);
+            // The fields of a span come first, and those of an event would follow the backtrace.
+            let _connection = tracing::error_span!("connection", protocol, client).entered();
+            return tracing::error!("closing a connection after a {bug}");
         }
         // The line is empty while logging is off or has not started.
         let line = Some(formatted(|| tracing::error!("{bug}"))).filter(|line| !line.is_empty());

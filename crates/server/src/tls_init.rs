@@ -1,9 +1,9 @@
 //! `quorate tls init`: creates a CA and issues certificates for nodes and clients.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, OpenOptions, Permissions};
+use std::fs::{self, OpenOptions, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -50,7 +50,7 @@ pub(crate) struct InitArgs {
 
 pub(crate) fn run(TlsCommand::Init(args): TlsCommand) -> Result<(), Fatal> {
     let wanted = wanted(&args).map_err(|error| Fatal::usage(format!("{error:#}")))?;
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(&args.dir);
+    let created = quorate_node::private::create_dir(&args.dir);
     created.with_context(|| format!("create {}", args.dir.display()))?;
     let (ca, ca_file) = (ca(&args.dir)?, args.dir.join("ca.pem"));
     for (name, params) in &wanted {

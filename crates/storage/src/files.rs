@@ -9,6 +9,7 @@ use std::path::Path;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use crate::error::StorageError;
+use crate::private;
 
 /// The size of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +69,7 @@ pub(crate) fn names(dir: &Path) -> Result<Vec<String>, StorageError> {
     read().map_err(StorageError::io(format!("list {}", dir.display())))
 }
 
-/// Creates a directory, and those above it, and makes their names durable. An existing one is fine.
+/// Creates a [private] directory, and those above it, and makes their names durable. An existing one is fine.
 pub(crate) fn create_dir(dir: &Path) -> Result<(), StorageError> {
     if dir.is_dir() {
         return Ok(());
@@ -76,7 +77,7 @@ pub(crate) fn create_dir(dir: &Path) -> Result<(), StorageError> {
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         create_dir(parent)?;
     }
-    match fs::create_dir(dir) {
+    match private::create_dir(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => {
             Err(StorageError::io(format!("create {}", dir.display()))(error))
         }
@@ -130,7 +131,7 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     let draft = path.with_extension("new");
     let write = || -> std::io::Result<()> {
-        let mut file = File::create(&draft)?;
+        let mut file = private::create_file(&draft)?;
         file.write_all(bytes)?;
         file.sync_all()
     };

@@ -89,6 +89,7 @@ mod meta;
 mod opening;
 mod options;
 mod panics;
+pub mod private;
 pub mod restore;
 mod shard_dirs;
 #[cfg(feature = "simulation")]
@@ -111,3 +112,6 @@ pub use shard_dirs::ShardDirs;
 pub use snapshots::{SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots};
 pub use store::{DiskUse, Identity, Store};
 pub use working_copy::WorkingCopy;
+
+/// This file, as the location of a panic names it. A panic hook recognises this crate by its directory.
+pub const SOURCE_FILE: &str = file!();

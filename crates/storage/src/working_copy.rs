@@ -13,6 +13,7 @@ use nix::fcntl::{Flock, FlockArg};
 use crate::contents::sealed_data;
 use crate::data_dir::Paths;
 use crate::error::{OpenError, StorageError};
+use crate::private;
 
 /// Keeps a node from starting in the original directory until it is dropped.
 pub struct WorkingCopy {
@@ -20,7 +21,7 @@ pub struct WorkingCopy {
 }
 
 impl WorkingCopy {
-    /// Copies the store in `dir`, without its journal and its shards, to the new directory `to`. Writes nothing in `dir`.
+    /// Copies the store in `dir`, without its journal and its shards, to the new, [private] directory `to`. Writes nothing in `dir`.
     ///
     /// # Errors
     ///
@@ -29,7 +30,7 @@ impl WorkingCopy {
         let (original, copy) = (Paths::new(dir), Paths::new(to));
         let lock = lock_shared(&original)?;
         let copy_all = || {
-            fs::create_dir_all(&copy.journal)?;
+            private::create_dir(&copy.journal)?;
             // Without it, opening the copy could create an empty store.
             copy_tree(&original.identity, &copy.identity)?;
             for (from, to) in [
@@ -71,9 +72,9 @@ fn lock_shared(paths: &Paths) -> Result<Option<Flock<File>>, OpenError> {
 fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     if !from.is_dir() {
         // `fs::copy` would keep the mode of a read-only file.
-        return io::copy(&mut File::open(from)?, &mut File::create(to)?).map(drop);
+        return io::copy(&mut File::open(from)?, &mut private::create_file(to)?).map(drop);
     }
-    fs::create_dir(to)?;
+    private::create_dir(to)?;
     let linked = sealed_data(from);
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();

@@ -22,6 +22,7 @@ pub struct Builder {
     pub(crate) env: BTreeMap<(usize, OsString), OsString>,
     pub(crate) outputs: BTreeMap<usize, PathBuf>,
     pub(crate) has_default_threads: bool,
+    pub(crate) allows_panics: bool,
     pub(crate) client: quorate_client::Builder,
 }
 
@@ -68,6 +69,13 @@ impl Builder {
     #[must_use]
     pub fn default_threads(mut self) -> Self {
         self.has_default_threads = true;
+        self
+    }
+
+    /// By default, dropping the cluster panics if a node has survived a panic, so that no test overlooks one. This turns that off.
+    #[must_use]
+    pub fn allow_panics(mut self) -> Self {
+        self.allows_panics = true;
         self
     }
 

@@ -69,6 +69,8 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
 /// Lines of each node's log that are shown with a failure.
 const LOG_LINES_SHOWN: usize = 60;
+/// What a node logs when a panic closes only a connection.
+const SURVIVED_PANIC: &str = "closing a connection after a bug:";
 /// Exit code of a node that cannot have its addresses.
 const EXIT_ADDRESS: i32 = 13;
 
@@ -120,6 +122,7 @@ impl Cluster {
             env: BTreeMap::new(),
             outputs: BTreeMap::new(),
             has_default_threads: false,
+            allows_panics: false,
             client: Client::builder(),
         }
     }
@@ -731,6 +734,17 @@ impl Drop for Cluster {
         // All at once, then one by one as they are dropped.
         for node in 0..self.nodes.len() {
             let _ = self.signal(node, Signal::SIGKILL);
+        }
+        if self.builder.allows_panics || std::thread::panicking() {
+            return;
+        }
+        for node in 0..self.nodes.len() {
+            // A node that never started has no log.
+            let log = fs::read(self.log_file(node)).unwrap_or_default();
+            if let Some((_, bug)) = String::from_utf8_lossy(&log).split_once(SURVIVED_PANIC) {
+                let lines = Vec::from_iter(bug.lines().take(2));
+                panic!("node {node} has survived a bug:{}", lines.join("\n"));
+            }
         }
     }
 }

@@ -133,6 +133,8 @@ tests:
       - { series: 'quorate_node_finding{instance="b", kind="repeated-elections"}', values: 1 stale }
       - { series: 'quorate_node_finding{instance="a", kind="dropped-log-lines"}', values: 1x2 }
       - { series: 'quorate_node_finding{instance="b", kind="dropped-log-lines"}', values: 1 stale }
+      - { series: 'quorate_node_finding{instance="a", kind="connection-panic"}', values: 1x2 }
+      - { series: 'quorate_node_finding{instance="b", kind="connection-panic"}', values: 1 stale }
       - { series: 'quorate_node_finding{instance="a", kind="history-trimmed"}', values: 1x2 }
       - { series: 'quorate_node_finding{instance="b", kind="history-trimmed"}', values: 1 stale }
     alert_rule_test:
@@ -166,6 +168,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, kind: dropped-log-lines }
             exp_annotations: { summary: "a has dropped log lines. Check the reader of its log." }
+      - { alertname: QuorateConnectionPanic, eval_time: 0m }
+      - alertname: QuorateConnectionPanic
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: connection-panic }
+            exp_annotations: { summary: "A bug has closed a connection on a. Report it, with the log." }
       - { alertname: QuorateHistoryTrimmed, eval_time: 0m }
       - alertname: QuorateHistoryTrimmed
         eval_time: 1m

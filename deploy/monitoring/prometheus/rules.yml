@@ -142,6 +142,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has dropped log lines. Check the reader of its log."
 
+      - alert: QuorateConnectionPanic
+        expr: quorate_node_finding{kind="connection-panic"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A bug has closed a connection on {{ $labels.instance }}. Report it, with the log."
+
       - alert: QuorateHistoryTrimmed
         expr: quorate_node_finding{kind="history-trimmed"} == 1
         for: 1m

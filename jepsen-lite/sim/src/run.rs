@@ -259,3 +259,21 @@ fn create(folder: &Path, name: &str) -> Result<BufWriter<File>> {
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
     Ok(BufWriter::new(file))
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_node::panics;
+
+    use super::*;
+
+    #[test]
+    fn a_panic_on_the_task_of_a_connection_is_noted() {
+        const BUG: &str = "a bug of a gateway";
+        note_panics();
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let task = async { panics::spawn(async { std::panic::panic_any(BUG) }).await };
+        let ended: Result<(), _> = runtime.expect("a runtime").block_on(task);
+        assert!(ended.is_err());
+        assert!(PANICS.lock().iter().any(|panic| panic.contains(BUG)));
+    }
+}

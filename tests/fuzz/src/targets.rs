@@ -9,7 +9,7 @@ use quorate_node::types::{
     Binding, Destination, Details, ExchangeKind, ExchangeName, Pattern, QueueName, Settings, Timestamp,
     UserName, VhostName,
 };
-use quorate_rabbitmq::amqp1::{Encoded, Item, Sections};
+use quorate_rabbitmq::amqp1::{Encoded, Item, Sections, make_encodable};
 use quorate_rabbitmq::arguments::{self, ExchangeFlags};
 use quorate_rabbitmq::definitions::reexport;
 use quorate_rabbitmq::table::field_table;
@@ -69,11 +69,17 @@ pub(crate) fn amqp_table(input: &[u8]) -> bool {
     true
 }
 
-/// Whatever the scanner lets through can be decoded without a panic, and encoded again, as the termini of an attach are.
+/// Whatever the scanner lets through can be decoded without a panic. Its values can be encoded again, as the filters of an attach are.
 pub(crate) fn amqp1_performative(input: &[u8]) -> bool {
-    let decoded = Item::take(&mut { input }).and_then(|item| item.decode::<Performative>(input, 2048));
-    let encoded = decoded.map(|performative| serde_amqp::to_vec(&performative).expect("it can be encoded"));
-    encoded.is_ok()
+    let Ok(item) = Item::take(&mut { input }) else {
+        return false;
+    };
+    if let Ok(mut value) = item.scan(2048).and_then(|_| item.value()) {
+        make_encodable(&mut value);
+        let encoded = serde_amqp::to_vec(&value).expect("it can be encoded");
+        assert_eq!(Item::take(&mut &encoded[..]).and_then(Item::value), Ok(value));
+    }
+    item.decode::<Performative>(input, 2048).is_ok()
 }
 
 /// A message that is accepted is delivered well-formed, over 1.0 with its body and over 0-9-1 with properties that parse.

@@ -15,6 +15,8 @@ from .broker import HOST, PORT, amqp_url, is_listening, management_port, metrics
 from .paths import CACHE, ROOT
 from .process import HarnessError, Process, call, memory_bytes, wait_for
 
+# What a node logs when a panic closes only a connection.
+SURVIVED_PANIC = "closing a connection after a bug:"
 # From a node's client port, as in `quorate dev`.
 PORT_OFFSETS = {"line": 2, "redis": 4, "zmq-in": 5, "zmq-out": 6, "web": 7}
 
@@ -107,7 +109,10 @@ class Node:
         os.kill(self.process.pid, number)
 
     def check(self) -> None:
-        """Raises if the node exited without being stopped."""
+        """Raises if the node exited without being stopped, or has survived a panic."""
+        if self.log.exists() and SURVIVED_PANIC in (log := self.log.read_text(errors="replace")):
+            bug = "\n".join(log[log.index(SURVIVED_PANIC) :].splitlines()[:2])
+            raise HarnessError(f"{self.name} logged: {bug}")
         if self.process and (status := self.process.status()) is not None:
             tail = "\n".join(self.process.output().splitlines()[-15:])
             raise HarnessError(f"{self.name} exited with {status}:\n{tail}")

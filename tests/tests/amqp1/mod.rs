@@ -261,6 +261,24 @@ async fn wait_for_acks(cluster: &AmqpCluster, acked: u64) -> Result<()> {
 }
 
 /// The ready, the leased and the acked messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_source_may_have_a_timestamp_as_a_key() -> Result<()> {
+    const MAP: u8 = 0xd1;
+    const MODIFIED: u8 = 0x27;
+    let cluster = AmqpCluster::start(1).await?;
+    let mut raw = Raw::open(socket(&cluster).await?, "guest", "guest").await?;
+    let by_time = compound(MAP, &[b"\x83\0\0\0\0\0\0\0\x01", b"\xa1\x01v"]);
+    let fields = compound(MAP, &[b"\xa3\x01k", &by_time]);
+    let outcome = list(MODIFIED, &[NULL, NULL, &fields]);
+    // The properties of a dynamic node, the filters, and the default outcome.
+    for (place, value) in [(5, &fields), (7, &fields), (8, &outcome)] {
+        let mut source = vec![NULL; place];
+        source.push(value);
+        raw.attach_with_source(place.try_into()?, &source).await?;
+    }
+    Ok(())
+}
+
 async fn counts(client: &Client) -> Result<[u64; 3]> {
     let counts = client.describe_queue(QUEUE).await?.counts;
     Ok([counts.ready, counts.leased, counts.acked])

@@ -117,6 +117,28 @@ impl Raw {
         self.expect(ATTACH).await.map(drop)
     }
 
+    /// Attaches a sender whose source has these fields, to a queue that does not exist. The node repeats the source, and detaches.
+    pub(super) async fn attach_with_source(&mut self, handle: u32, source: &[&[u8]]) -> Result<()> {
+        let (source, target) = (list(SOURCE, source), list(TARGET, &[&string("/queues/missing")]));
+        let (name, handle, zero) = (string(&format!("link-{handle}")), uint(handle), uint(0));
+        let fields = [
+            &name[..],
+            &handle,
+            FALSE,
+            NULL,
+            NULL,
+            &source,
+            &target,
+            NULL,
+            FALSE,
+            &zero,
+        ];
+        self.send(&frame(AMQP, &list(ATTACH, &fields))).await?;
+        self.expect(ATTACH).await?;
+        ensure!(self.read_frame().await?.descriptor == DETACH);
+        Ok(())
+    }
+
     /// Sets the session's window, and gives the receiver credit for this many deliveries since its attach.
     pub(super) async fn grant(&mut self, window: u32, credit: u32) -> Result<()> {
         self.flow(window, &[&uint(0), &uint(0), &uint(credit)]).await

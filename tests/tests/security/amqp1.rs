@@ -41,8 +41,40 @@ async fn external_logs_in_as_the_user_of_the_client_certificate() -> Result<()> 
     // No user has the name in the node's own certificate.
     for identity in [Some("localhost"), None] {
         let (mut raw, mechanisms) = Raw::greet(files.connect(port, identity).await?).await?;
-        assert_eq!(mechanisms.contains("EXTERNAL"), identity.is_some());
+        assert!(!mechanisms.contains("EXTERNAL"), "{mechanisms}");
         assert_eq!(raw.log_in("EXTERNAL", "ann").await?, 1, "{identity:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn external_is_not_offered_to_a_user_who_has_a_password() -> Result<()> {
+    let files = Files::new()?;
+    let cluster = AmqpCluster::of(files.cluster(1), 1).await?;
+    let anonymous = cluster.nodes.client().await?;
+    anonymous.add_user("root", Some("secret"), Role::Admin).await?;
+    anonymous.add_user("ann", Some("unused"), Role::User).await?;
+    for (user, pattern) in [("root", ".*"), ("ann", "^own$")] {
+        anonymous
+            .set_permissions(user, "/", Some(permissions([pattern; 3])))
+            .await?;
+    }
+    anonymous.set_auth_enabled(true).await?;
+    for (mechanism, response, status) in [
+        ("ANONYMOUS", "", 403),
+        ("EXTERNAL", "", 403),
+        ("PLAIN", "\0root\0secret", 201),
+    ] {
+        let (mut raw, mechanisms) =
+            Raw::greet(files.connect(cluster.ports[0], Some("client-ann")).await?).await?;
+        assert!(!mechanisms.contains("EXTERNAL"), "{mechanisms}");
+        assert_eq!(raw.log_in(mechanism, response).await?, 0);
+        raw.begin(4_096, 100).await?;
+        assert_eq!(
+            raw.request("PUT", "/queues/other", NULL).await?.0,
+            status,
+            "{mechanism}"
+        );
     }
     Ok(())
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use quorate_client::{Builder, Client, Role, Tls};
-use quorate_test_cluster::Cluster;
+use quorate_test_cluster::{Cluster, free_port};
 use quorate_tests::{alive, faults, program};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, SanType};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -181,6 +181,99 @@ async fn the_peer_port_answers_a_node_certificate_and_nothing_else() -> Result<(
             .await
             .ends_with("this port needs TLS")
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_peer_port_refuses_a_client_certificate_that_is_valid_for_every_use() -> Result<()> {
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let ca = |name: &str| {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        params
+    };
+    let files = Files::new()?;
+    let nodes = CertifiedIssuer::self_signed(ca("nodes"), KeyPair::generate()?)?;
+    let clients = CertifiedIssuer::signed_by(ca("clients"), KeyPair::generate()?, &nodes)?;
+    let trusted = [files.read("ca.pem"), nodes.pem().into_bytes()].concat();
+    fs::write(files.path("ca.pem"), trusted)?;
+    fs::write(files.path("clients.pem"), clients.pem())?;
+    let cluster = files
+        .cluster(1)
+        .setting("tls-client-ca", files.path("clients.pem"));
+    let cluster = cluster.start().await?;
+    let host = || SanType::DnsName("web-7".try_into().unwrap());
+    for (issuer, name, is_node) in [
+        (&nodes, Some(host()), true),
+        (&nodes, Some(SanType::IpAddress([10, 0, 0, 7].into())), true),
+        (&nodes, None, false),
+        (
+            &nodes,
+            Some(SanType::Rfc822Name("ann@example.com".try_into()?)),
+            false,
+        ),
+        (
+            &nodes,
+            Some(SanType::URI("spiffe://example.com/ann".try_into()?)),
+            false,
+        ),
+        (&clients, Some(host()), false),
+    ] {
+        let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+        params.subject_alt_names.extend(name.clone());
+        fs::write(
+            files.path("other.pem"),
+            params.signed_by(&key, issuer)?.pem() + &clients.pem(),
+        )?;
+        fs::write(files.path("other.key"), key.serialize_pem())?;
+        let answer = answer(
+            files.connect(cluster.ports(0).peer, Some("other")).await?,
+            PREFACE,
+        )
+        .await;
+        assert_eq!(
+            answer.as_bytes().get(3) == Some(&4),
+            is_node,
+            "{name:?}: {answer:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_does_not_stand_in_for_a_wrong_password() -> Result<()> {
+    let files = Files::new()?;
+    let [line, redis, web] = [free_port()?, free_port()?, free_port()?];
+    let ports = [("line-port", line), ("redis-port", redis), ("web-port", web)];
+    let builder = (ports.iter()).fold(files.cluster(1), |builder, (key, port)| {
+        builder.setting(key, port.to_string())
+    });
+    let cluster = builder.start().await?;
+    let anonymous = cluster.client().await?;
+    anonymous.add_user("ann", Some("unused"), Role::Admin).await?;
+    let all = super::permissions([".*"; 3]);
+    anonymous.set_permissions("ann", "/", Some(all)).await?;
+    anonymous.declare_queue("jobs").send().await?;
+    anonymous.set_auth_enabled(true).await?;
+    for (port, request, refusal) in [
+        (line, "PUBLISH jobs - 1\nx\n", "ERR"),
+        (redis, "PUBLISH news x\r\n", "-"),
+    ] {
+        let mut socket = files.connect(port, Some("client-ann")).await?;
+        for (sent, is_refused) in [(request, false), ("AUTH bob wrong\r\n", true), (request, true)] {
+            let answer = answer(&mut socket, sent.as_bytes()).await;
+            assert_eq!(answer.starts_with(refusal), is_refused, "{sent}: {answer}");
+        }
+    }
+    // It is `bob:wrong`.
+    for (login, status) in [("", " 200 "), ("Authorization: Basic Ym9iOndyb25n\r\n", " 401 ")] {
+        for path in ["/api/v1/queues", "/api/queues"] {
+            let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n{login}\r\n");
+            let answer = answer(files.connect(web, Some("client-ann")).await?, request.as_bytes()).await;
+            assert!(answer.contains(status), "{path}: {answer}");
+        }
+    }
     Ok(())
 }
 

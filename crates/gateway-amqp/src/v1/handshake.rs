@@ -32,6 +32,11 @@ const PROTOCOL: &str = "amqp1";
 /// queue's leader keeps its first connection.
 pub(super) const NODE_NAME: &str = DEFAULT_CLUSTER_NAME;
 
+/// A client that takes EXTERNAL never sends its password, and some take it whenever it is offered. So these are offered only for a user who
+/// has no password. Proton looks only at the first name that contains `EXTERNAL`, so with this order it sends a password if it has one. Otherwise
+/// it takes ANONYMOUS, which uses the certificate too.
+const CERTIFICATE_MECHANISMS: [&str; 2] = ["EXTERNAL-TLS", "EXTERNAL"];
+
 /// The highest channel number of a session.
 pub(super) const CHANNEL_MAX: u16 = 2046;
 /// The least max-frame-size that the protocol allows.
@@ -56,9 +61,12 @@ pub(super) struct Opened {
 pub(super) async fn log_in(wire: &mut Wire, broker: &Broker) -> Result<(Broker, String)> {
     exchange_headers(wire, SASL_HEADER).await?;
     let certificate = broker.certificate_name();
-    let mechanisms = ["PLAIN", "ANONYMOUS"]
+    let has_password = wire.during(broker.certificate_user_has_password()).await?;
+    let external = CERTIFICATE_MECHANISMS
         .into_iter()
-        .chain(certificate.map(|_| "EXTERNAL"));
+        .filter(|_| has_password == Some(false));
+    let mechanisms = ["PLAIN", "ANONYMOUS"].into_iter().chain(external);
+    let by_certificate = certificate.map(|name| Credentials::Certificate(name.to_owned()));
     send(
         wire,
         &SaslMechanisms {
@@ -78,9 +86,10 @@ pub(super) async fn log_in(wire: &mut Wire, broker: &Broker) -> Result<(Broker, 
             );
             plain(&receive::<SaslResponse>(wire).await?.response).map(password)
         }
+        ("ANONYMOUS", _) if has_password.is_some() => by_certificate,
         // As in RabbitMQ, it stands for the default user with the default password.
         ("ANONYMOUS", _) => Some(password((GUEST.to_owned(), GUEST.into()))),
-        ("EXTERNAL", _) => certificate.map(|name| Credentials::Certificate(name.to_owned())),
+        (mechanism, _) if CERTIFICATE_MECHANISMS.contains(&mechanism) => by_certificate,
         _ => None,
     };
     let logged_in = match credentials {

@@ -6,14 +6,15 @@
 use std::sync::Arc;
 
 use fe2o3_amqp_types::definitions::{self, Handle as LinkHandle, ReceiverSettleMode, SenderSettleMode};
-use fe2o3_amqp_types::messaging::TargetArchetype;
+use fe2o3_amqp_types::messaging::{Outcome, TargetArchetype};
 use fe2o3_amqp_types::performatives::{Attach, Detach, Flow};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::Charge;
+use quorate_node::panics;
 use quorate_node::types::{ConsumerId, QueueName, Settlement};
+use quorate_rabbitmq::amqp1::make_encodable;
 use quorate_rabbitmq::requeue::Requeue;
 use quorate_rabbitmq::table::digest;
-use serde_amqp::Value;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError};
 
@@ -306,11 +307,11 @@ impl Connection {
         finish: impl FnOnce(&mut Self, T) -> Result<()> + Send + 'static,
     ) -> AbortHandle {
         let work = Box::pin(work);
-        self.tasks.spawn(async move {
+        self.tasks.spawn(panics::inherit(async move {
             let result = work.await;
             let finish: Finish = Box::new(move |connection| finish(connection, result));
             finish
-        })
+        }))
     }
 
     pub(super) fn finish_task(&mut self, joined: Result<Finish, JoinError>) -> Result<()> {
@@ -450,7 +451,12 @@ fn answer_to(attach: &Attach, handle: u32) -> Attach {
             .filter
             .iter_mut()
             .flat_map(|filters| filters.values_mut())
-            .for_each(replace_arrays);
+            .for_each(make_encodable);
+        match &mut source.default_outcome {
+            Some(Outcome::Modified(modified)) => modified.message_annotations = None,
+            Some(Outcome::Rejected(rejected)) => rejected.error = None,
+            _ => {}
+        }
     }
     if let Some(TargetArchetype::Target(target)) = target.as_deref_mut() {
         target.dynamic_node_properties = None;
@@ -485,16 +491,5 @@ fn answer_to(attach: &Attach, handle: u32) -> Attach {
         offered_capabilities: None,
         desired_capabilities: None,
         properties: None,
-    }
-}
-
-/// The encoder gives the strings of an array wrong lengths, so a filter is repeated with lists instead.
-fn replace_arrays(value: &mut Value) {
-    match value {
-        Value::Array(values) => *value = Value::List(std::mem::take(&mut values.0)),
-        Value::List(values) => values.iter_mut().for_each(replace_arrays),
-        Value::Map(entries) => entries.values_mut().for_each(replace_arrays),
-        Value::Described(described) => replace_arrays(&mut described.value),
-        _ => {}
     }
 }

@@ -59,7 +59,9 @@ pub(crate) async fn scrape(broker: &Broker, endpoint: Endpoint, query: &str) -> 
     page.put(&table::OBJECTS, &[], &objects);
     page.put(&table::AMQP_CLIENTS, &[AMQP], &objects);
     // Discarded: None is answered as an error.
-    tokio::task::spawn_blocking(move || page.finish()).await.ok()
+    quorate_node::panics::spawn_blocking(move || page.finish())
+        .await
+        .ok()
 }
 
 fn identity(broker: &Broker, share: &Share<'_>, page: &mut Page) {

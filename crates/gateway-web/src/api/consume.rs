@@ -175,7 +175,7 @@ async fn events(
     } else {
         let mut connection = visitor.connect(&login).await?;
         subscription.open(&mut connection, ConsumerId(1), &queue).await?;
-        tokio::spawn(forward(login.broker.clone(), connection, sender));
+        quorate_node::panics::spawn(forward(login.broker.clone(), connection, sender));
     }
     Ok(response)
 }

@@ -126,7 +126,7 @@ async fn read_stream(
             unsent: encode(&fields, &start),
             sent_at: Instant::now(),
         };
-        tokio::spawn(forward(connection, reader, output));
+        quorate_node::panics::spawn(forward(connection, reader, output));
     }
     Ok(response)
 }

@@ -122,7 +122,6 @@ impl Passwords {
         if self.is_simulated {
             return Ok(work());
         }
-        let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(|_| BrokerError::ShuttingDown)
+        crate::panics::spawn_blocking(work).await
     }
 }

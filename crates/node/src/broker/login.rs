@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use quorate_core::StateMachine;
 use quorate_core::access::{Role, Secret};
 use quorate_core::ids::{QueueName, Token, UserName, VhostName};
 
@@ -11,6 +12,7 @@ use crate::access::{Credentials, Login};
 use crate::common::caller::{Caller, Principal, Route};
 use crate::common::error::BrokerError;
 use crate::net::memory::Account;
+use crate::net::panics;
 use crate::net::socket::Socket;
 use crate::services::admin::{Admitted, Rpc};
 
@@ -22,11 +24,14 @@ impl Broker {
     /// ones, or a certificate that names no user give an anonymous handle.
     #[inline(never)]
     pub fn login<'a>(&'a self, credentials: &'a Credentials) -> BoxFuture<'a, Result<Self, BrokerError>> {
+        if let Credentials::Password(user, _) = credentials {
+            panics::inject("login", user.as_bytes());
+        }
         Box::pin(async { Ok(self.with_login(self.requester.login().authenticate(credentials).await?)) })
     }
 
     /// [`login`](Self::login) for a protocol without a vhost field: the user may be given as `vhost:user`.
-    /// Without a user and a password, the client certificate is used.
+    /// Without a user and a password, the client certificate is used, unless the client has given a password before.
     pub async fn login_to_vhost(
         &self,
         password: Option<(&[u8], &[u8])>,
@@ -35,6 +40,9 @@ impl Broker {
             let credentials = Credentials::from_authorization(None, self.certificate_name());
             return Ok((self.login(&credentials).await?, VhostName::default()));
         };
+        if let Some(socket) = self.socket() {
+            socket.note_password();
+        }
         let user = String::from_utf8_lossy(user);
         let (vhost, user) = user.rsplit_once(':').unwrap_or(("/", &user));
         let vhost = VhostName::new(vhost).map_err(|error| BrokerError::Invalid {
@@ -55,6 +63,15 @@ impl Broker {
     #[must_use]
     pub fn certificate_name(&self) -> Option<&str> {
         self.requester.login().certificate_name()
+    }
+
+    /// Whether the user that the client's certificate names has a password. None if it names no user.
+    pub async fn certificate_user_has_password(&self) -> Option<bool> {
+        // Discarded: no user has an invalid name.
+        let name = UserName::new(self.certificate_name()?).ok()?;
+        self.root().refresh().await;
+        let has_password = |state: &StateMachine| Some(state.users().get(&name)?.password_hash.is_some());
+        self.root().consensus.with_state(has_password)
     }
 
     /// The memory account of this handle's socket.

@@ -11,6 +11,7 @@ use quorate_raft::{CLOCK_TOLERANCE, ELECTIONS_WINDOW};
 use super::dropped_lines::dropped_log_lines;
 use crate::broker::Broker;
 use crate::common::words::{count, span};
+use crate::net::panics;
 
 /// A disk is slow if flushes take this long, which is then also the least time of a confirm.
 const SLOW_FLUSH: Duration = Duration::from_millis(200);
@@ -20,6 +21,9 @@ const ELECTIONS_REPEATED: usize = 6;
 
 /// Dropped log lines are a finding for this long, so that a scrape or an operator sees a short outage.
 const DROPPED_LINES_NOTICE: Duration = Duration::from_secs(5 * 60);
+
+/// A panic is a finding for this long, so that an operator sees one that does not repeat.
+const PANIC_NOTICE: Duration = Duration::from_hours(1);
 
 /// An expiry is announced 30 days ahead, which leaves time for a renewal by hand.
 const EXPIRY_NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
@@ -45,6 +49,8 @@ pub enum NodeFindingKind {
     CertificateRefused,
     /// It has recently dropped lines of its log.
     DroppedLogLines,
+    /// A bug has recently closed a connection.
+    ConnectionPanic,
     /// It has a copy that a recovery has superseded, or has heard from a former member that has one.
     SupersededCopy,
     /// It cannot fetch the keys of an identity provider.
@@ -82,6 +88,7 @@ impl NodeFindingKind {
             Self::CertificateExpiry => "certificate-expiry",
             Self::CertificateRefused => "certificate-refused",
             Self::DroppedLogLines => "dropped-log-lines",
+            Self::ConnectionPanic => "connection-panic",
             Self::SupersededCopy => "superseded-copy",
             Self::IssuerUnavailable => "issuer-unavailable",
             Self::HistoryTrimmed => "history-trimmed",
@@ -117,6 +124,7 @@ impl NodeFindingKind {
             Self::IssuerUnavailable => {
                 "repair the provider or the issuer's settings soon: until then, no new key logs in, and no stored key is withdrawn"
             }
+            Self::ConnectionPanic => "report the bug, with the lines of its log that have `bug:`",
             Self::HistoryTrimmed => "add disk space, or lower keep_bytes or disk-free-min",
             Self::TooFewVoters => "start empty nodes, and run `quorate cluster add` for each",
             Self::SecretPending => {
@@ -151,6 +159,7 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
         (NodeFindingKind::CertificateExpiry, expiring_certificates(broker)),
         (NodeFindingKind::CertificateRefused, refused_certificates(broker)),
         (NodeFindingKind::DroppedLogLines, dropped_lines()),
+        (NodeFindingKind::ConnectionPanic, recent_panics()),
         (NodeFindingKind::IssuerUnavailable, unavailable_issuers(broker)),
         (NodeFindingKind::HistoryTrimmed, trimmed_histories(broker)),
         (NodeFindingKind::LimitNear, near_limits(broker)),
@@ -309,6 +318,14 @@ fn dropped_lines() -> Option<String> {
     let (lines, since_last) = dropped_log_lines();
     (since_last? < DROPPED_LINES_NOTICE)
         .then(|| format!("has dropped {} since its start", count(lines, "log line")))
+}
+
+fn recent_panics() -> Option<String> {
+    let (_, place) = panics::last().filter(|(since, _)| *since < PANIC_NOTICE)?;
+    let total = count(panics::count(), "panic");
+    Some(format!(
+        "has closed connections for {total} since its start, the last at {place}"
+    ))
 }
 
 /// By how much this node's wall clock is ahead of the median of the voters'. None if no majority answers.

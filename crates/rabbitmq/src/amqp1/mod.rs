@@ -26,7 +26,7 @@ pub use self::inbound::{Message, SECTIONS_BYTES_MAX, Sections, delivery_time};
 pub use self::outbound::Encoded;
 pub use self::scan::{Item, Malformed};
 pub(crate) use self::value::header_of_annotation;
-pub use self::value::{from_table, text, to_table};
+pub use self::value::{from_table, make_encodable, text, to_table};
 
 /// The annotation with the wall time before which a message is not delivered.
 pub const DELIVERY_TIME: &str = "x-opt-delivery-time";

@@ -264,3 +264,33 @@ fn addresses_of_both_versions_are_parsed() {
         assert!(Address::parse(text).is_err(), "{text}");
     }
 }
+
+#[test]
+fn an_encodable_value_is_decoded_as_it_was_encoded() {
+    let described = |value| {
+        let descriptor = Descriptor::Code(1);
+        Value::Described(Box::new(Described { descriptor, value }))
+    };
+    let map = |key, value| Value::Map([(key, value)].into_iter().collect());
+    let (time, array) = (Value::Timestamp(1.into()), |values: Vec<Value>| {
+        Value::Array(values.into())
+    });
+    let values = [
+        "é".into(),
+        Value::Long(1),
+        Value::Binary(vec![1].into()),
+        Value::List(vec![Value::Null, true.into()]),
+        array(vec!["é".into()]),
+        array(vec![map(time.clone(), "v".into())]),
+        described(time.clone()),
+        time,
+    ];
+    for key in &values {
+        for value in &values {
+            let mut entry = map(key.clone(), value.clone());
+            make_encodable(&mut entry);
+            let encoded = serde_amqp::to_vec(&entry).unwrap();
+            assert_eq!(Item::take(&mut &encoded[..]).and_then(Item::value), Ok(entry));
+        }
+    }
+}

@@ -41,6 +41,38 @@ pub fn from_table(table: &FieldTable) -> Value {
     Value::Map(entries.collect())
 }
 
+/// Changes a client's value into the nearest one that `serde_amqp` can encode. Every value that is sent back needs this, unless it is a scalar.
+///
+/// The encoder gives the elements of many arrays wrong lengths, so an array becomes a list. After a key that is a timestamp it takes the
+/// entry's value for one too, and panics, so such a key becomes a long.
+pub fn make_encodable(value: &mut Value) {
+    match value {
+        Value::Array(values) => {
+            *value = Value::List(std::mem::take(&mut values.0));
+            make_encodable(value);
+        }
+        Value::List(values) => values.iter_mut().for_each(make_encodable),
+        Value::Map(entries) => {
+            let changed = std::mem::take(entries).into_iter().map(|(mut key, mut value)| {
+                make_key_encodable(&mut key);
+                make_encodable(&mut value);
+                (key, value)
+            });
+            *entries = changed.collect();
+        }
+        Value::Described(described) => make_encodable(&mut described.value),
+        _ => {}
+    }
+}
+
+fn make_key_encodable(key: &mut Value) {
+    match key {
+        Value::Timestamp(at) => *key = Value::Long(at.milliseconds()),
+        Value::Described(described) => make_key_encodable(&mut described.value),
+        _ => make_encodable(key),
+    }
+}
+
 /// The header for the encoded value of an annotation.
 pub(crate) fn header_of_annotation(mut encoded: &[u8]) -> Option<AMQPValue> {
     let values_max = encoded.len();
@@ -145,7 +177,7 @@ pub(super) fn parse_uuid(text: &[u8]) -> Option<Uuid> {
     uuid_text(&uuid).eq_ignore_ascii_case(text).then_some(uuid)
 }
 
-/// The encoder gets arrays wrong, unless they have numbers or ASCII strings.
+/// The encoder gets arrays wrong, unless they have numbers or ASCII strings. A client's value must be [encodable](make_encodable).
 pub(super) fn put(output: &mut Vec<u8>, value: &Value) {
     (value.serialize(&mut Serializer::new(output))).expect("memory takes a value of less than 4 GiB");
 }

@@ -26,7 +26,7 @@ mod plan_access;
 mod topology;
 
 use quorate_node::BrokerError;
-use quorate_node::admin::catch_panic;
+use quorate_node::panics;
 
 pub use self::export::{Exported, export};
 pub use self::format::FILE_DEPTH_MAX;
@@ -43,7 +43,7 @@ fn truncate(notes: &mut Vec<String>) {
     }
 }
 
-/// Parsing or writing a large file on the runtime would delay the leader's heartbeats. `work` must change nothing.
+/// Parsing or writing a large file on the runtime would delay the leader's heartbeats.
 ///
 /// # Errors
 ///
@@ -51,6 +51,5 @@ fn truncate(notes: &mut Vec<String>) {
 pub async fn off_runtime<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, BrokerError> {
-    let done = tokio::task::spawn_blocking(|| catch_panic(work)).await;
-    Ok(done.map_err(|_| BrokerError::ShuttingDown)??)
+    panics::spawn_blocking(work).await
 }

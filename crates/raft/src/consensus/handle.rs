@@ -211,6 +211,7 @@ impl Consensus {
         entry: Bytes,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Proposed, ProposeError>> + Send + 'static {
+        let _critical = crate::critical::Section::enter();
         let (responder, answer) = ProgressResponder::complete_only();
         let write = self
             .inner

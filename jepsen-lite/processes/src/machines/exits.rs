@@ -119,3 +119,18 @@ pub(super) fn oddities(
     }
     Ok(ProcessAnomalies { exits, panics, peaks })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_panic_that_closed_only_a_connection_is_a_crash() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let log = folder.path().join("node-0.log");
+        let line = "ERROR closing a connection after a bug: panicked at frame.rs:1:1:";
+        fs::write(&log, line).expect("a writable folder");
+        let found = oddities(Vec::new(), [(0, log)].into_iter(), BTreeMap::new()).expect("a readable log");
+        assert_eq!(found.crashes(), [format!("node 0: {line}")]);
+    }
+}

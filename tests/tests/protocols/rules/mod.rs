@@ -25,6 +25,8 @@ mod drivers;
 mod liveness;
 mod memory;
 mod moves;
+#[cfg(debug_assertions)]
+mod panics;
 mod tokens;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -44,7 +46,8 @@ use crate::placements::same_behaviour::partitions;
 /// Rules, the protocols to which they do not apply, and why.
 #[rustfmt::skip]
 const EXEMPT: &[(&[&str], &[&str], &str)] = &[
-    (&["private_queues_take_only_publishes", "silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed", "a_move_delivers_nothing_again"],
+    (&["private_queues_take_only_publishes", "silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed", "a_move_delivers_nothing_again",
+        "panic_releases_the_leases"],
         &["Redis", "ZeroMq"], "pub/sub has no queues and holds no messages"),
     (&["private_queues_cannot_be_managed", "default_exchange_is_fixed", "purge_of_a_reader_leaves_the_history", "listings_omit_hidden_destinations"],
         &["GrpcStream", "Events", "WebSocket", "Line", "Redis", "ZeroMq"], "it only carries messages"),
@@ -52,7 +55,7 @@ const EXEMPT: &[(&[&str], &[&str], &str)] = &[
         &["ZeroMq"], "its password has at most 255 bytes"),
     (&["listings_omit_hidden_destinations"],
         &["Amqp", "Amqp1"], "AMQP has no listings"),
-    (&["silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed"],
+    (&["silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed", "panic_releases_the_leases"],
         &["GrpcCalls", "HttpCalls"], "the lease of a call outlives its connection"),
     (&["silent_worker_loses_its_messages"],
         &["Events", "Line"], "it has no pings, and relies on TCP keepalive"),
@@ -95,8 +98,12 @@ impl Secured {
 
     /// A new user with all permissions, a token and a queue. It calls node 0.
     async fn user(&self) -> Result<Caller> {
+        self.user_named("user").await
+    }
+
+    async fn user_named(&self, prefix: &str) -> Result<Caller> {
         static USERS: AtomicUsize = AtomicUsize::new(0);
-        let user = format!("user-{:04}", USERS.fetch_add(1, Ordering::Relaxed));
+        let user = format!("{prefix}-{:04}", USERS.fetch_add(1, Ordering::Relaxed));
         self.root.add_user(&user, None, Role::User).await?;
         self.permit(&user, ".*").await?;
         let caller = Caller {

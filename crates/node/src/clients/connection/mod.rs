@@ -79,7 +79,7 @@ impl Connection {
             let (login, session) = (requester.login().clone(), Arc::default());
             let follow = || expiry::follow(login.clone(), Arc::downgrade(&session), entry.0.clone());
             Ok(Self {
-                _expiry: login.can_expire().then(|| Task::spawn(follow())),
+                _expiry: login.can_expire().then(|| Task::spawn_for_connection(follow())),
                 entry,
                 broker,
                 requester,

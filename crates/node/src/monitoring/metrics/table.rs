@@ -26,6 +26,8 @@ metrics! {
         "Wall time of the last entry applied here, since the Unix epoch.";
     COMMITTED_INDEX = Gauge "quorate_committed_index":
         "Index of the last entry known to be committed.";
+    CONNECTION_PANICS = Counter "quorate_connection_panics_total":
+        "Panics that closed a client's connection, and that this process survived. Each is a bug.";
     CONNECTIONS = Gauge "quorate_connections":
         "Open connections on this node.";
     CONTENT_BYTES = Counter "quorate_content_bytes_total":

@@ -26,6 +26,7 @@ use self::stream::Accepted;
 use crate::common::wait;
 use crate::common::warnings::Warnings;
 use crate::net::growth::Kind;
+use crate::net::panics::Scope;
 use crate::net::socket::{Origin, Socket, Sockets};
 use crate::net::tls::{Port, Tls};
 
@@ -244,10 +245,11 @@ impl Listener {
             loop {
                 tokio::select! {
                     () = &mut shutdown => break,
-                    socket = self.accept_client(&sockets, protocol) => drop(connections.spawn(serve(socket))),
-                    Some(ended) = connections.join_next() => if let Err(error) = ended {
-                        tracing::error!(%error, "a client's connection failed");
-                    },
+                    socket = self.accept_client(&sockets, protocol) => {
+                        connections.spawn(Scope::of(socket.control()).around(serve(socket)));
+                    }
+                    // Discarded: the panic hook has reported a panic.
+                    Some(_) = connections.join_next() => {}
                 }
             }
             drop(self);
@@ -277,7 +279,10 @@ impl Listener {
                 }
                 open(connection, &encryption, opening).await
             };
+            let opened = Scope::HANDSHAKE.catch(Box::pin(opened));
             let opened = tokio::time::timeout(OPEN_WITHIN, opened).await;
+            // The panic hook has reported a panic.
+            let opened = opened.map(|caught| caught.unwrap_or(Ok(None)));
             (
                 from,
                 opened.unwrap_or_else(|_| Err(format!("its handshake took more than {OPEN_WITHIN:?}"))),

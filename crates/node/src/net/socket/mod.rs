@@ -29,7 +29,8 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -50,6 +51,7 @@ pub use self::unsent::{Progress, SEND_WITHIN, Unsent};
 use crate::common::error::BrokerError;
 use crate::net::growth::{Counted, Kind};
 use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
+use crate::net::panics;
 
 /// How long a socket may stay without a login while authentication is enabled.
 pub const LOGIN_WITHIN: Duration = Duration::from_secs(30);
@@ -98,6 +100,8 @@ type UserSession = (SessionId, Option<UserName>);
 pub struct Control {
     pub(crate) origin: Origin,
     pub(crate) certificate_name: Option<String>,
+    /// Its certificate then logs it in no more.
+    has_given_password: AtomicBool,
     pub(crate) account: Arc<Account>,
     /// The sessions that are attached through it. None until it has had one.
     pub(crate) sessions: Mutex<Option<Vec<UserSession>>>,
@@ -118,6 +122,8 @@ pub struct Control {
     written: AtomicUsize,
     /// Why the node has closed it.
     closed: OnceLock<BrokerError>,
+    /// Whether nothing more may be written.
+    is_aborted: AtomicBool,
     /// When the supervisor closes it for an operator.
     close_at: OnceLock<Instant>,
     reader: AtomicWaker,
@@ -162,6 +168,8 @@ impl Sockets {
             read: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
             closed: OnceLock::new(),
+            is_aborted: AtomicBool::new(false),
+            has_given_password: AtomicBool::new(false),
             close_at: OnceLock::new(),
             reader: AtomicWaker::new(),
             writer: AtomicWaker::new(),
@@ -203,6 +211,9 @@ impl Socket {
         context: &mut Context<'_>,
         write: impl FnOnce(Pin<&mut Connection>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
+        if self.control.is_aborted.load(Acquire) {
+            self.control.check_open()?;
+        }
         let result = write(Pin::new(&mut self.io), context);
         if result.is_pending() {
             self.control.writer.register(context.waker());
@@ -224,10 +235,16 @@ impl Control {
         self.origin
     }
 
-    /// The common name of the client's verified certificate.
+    /// The common name of the client's verified certificate, unless the client has given a password for its connection.
     #[must_use]
     pub fn certificate_name(&self) -> Option<&str> {
-        self.certificate_name.as_deref()
+        let name = self.certificate_name.as_deref();
+        name.filter(|_| !self.has_given_password.load(Relaxed))
+    }
+
+    /// Records that the client has given a password for its connection, right or wrong.
+    pub(crate) fn note_password(&self) {
+        self.has_given_password.store(true, Relaxed);
     }
 
     /// The socket's memory account.
@@ -288,7 +305,15 @@ impl Control {
         self.writer.wake();
     }
 
-    /// Closes the socket for an operator, after its gateway had time to give the reason.
+    /// Fails all further reads and writes. It logs nothing, because the panic hook calls it.
+    pub(crate) fn abort(&self, why: BrokerError) {
+        self.closed.get_or_init(|| why);
+        self.is_aborted.store(true, Release);
+        self.reader.wake();
+        self.writer.wake();
+    }
+
+    /// Closes the socket for an operator or after a failed request, once its gateway had time to give the reason.
     pub(crate) fn close_soon(&self) {
         let grace = match self.is_multiplexed.load(Relaxed) {
             true => FINISH_RESPONSES_WITHIN,
@@ -368,6 +393,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        panics::inject("write", bytes);
         self.poll_output(context, |io, context| io.poll_write(context, bytes))
             .map_ok(|count| self.count_written(count))
     }
@@ -377,6 +403,7 @@ impl AsyncWrite for Socket {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        slices.iter().for_each(|slice| panics::inject("write", slice));
         self.poll_output(context, |io, context| io.poll_write_vectored(context, slices))
             .map_ok(|count| self.count_written(count))
     }

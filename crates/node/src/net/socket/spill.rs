@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -88,13 +88,7 @@ impl Spill {
 
 fn write_unnamed(dir: &Path, bytes: &[u8]) -> io::Result<File> {
     let path = dir.join(format!("output-{:016x}", rand::random::<u64>()));
-    let mut options = File::options();
-    let file = options
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&path)?;
+    let file = quorate_raft::private::create_file(&path)?;
     fs::remove_file(path)?;
     file.write_all_at(bytes, 0)?;
     Ok(file)

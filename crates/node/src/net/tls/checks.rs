@@ -59,6 +59,40 @@ pub(super) fn of_client_ports(chain: &[CertificateDer<'_>], previous: Option<&Ce
     ])
 }
 
+/// Whether the peer port admits it. `client_cas` are the [separate CAs of clients](separate_client_cas).
+pub(super) fn is_peer(
+    chain: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+    client_cas: &RootCertStore,
+) -> Result<(), String> {
+    is_node(chain, roots)?;
+    // A certificate without an extended key usage is valid for every use. Other nodes can dial only one with a host.
+    if !x509::has_host(&chain[0]) {
+        return Err("it names no host or IP address, so it is a client's".to_owned());
+    }
+    match is_node(chain, client_cas) {
+        Ok(()) => Err("it is from --tls-client-ca, so it is a client's".to_owned()),
+        Err(_) => Ok(()),
+    }
+}
+
+/// The CAs that sign only for clients. One of them may be below the nodes' CA. Empty if one has signed this node's `own` chain.
+pub(super) fn separate_client_cas(
+    own: &[CertificateDer<'_>],
+    node_roots: &RootCertStore,
+    client_roots: &RootCertStore,
+) -> RootCertStore {
+    let others = client_roots
+        .roots
+        .iter()
+        .filter(|ca| !node_roots.roots.contains(ca));
+    let others = RootCertStore::from_iter(others.cloned());
+    match is_node(own, &others) {
+        Ok(()) => RootCertStore::empty(),
+        Err(_) => others,
+    }
+}
+
 /// Whether the nodes' CA has signed it for server use.
 pub(super) fn is_node(chain: &[CertificateDer<'_>], roots: &RootCertStore) -> Result<(), String> {
     let (leaf, intermediates) = chain.split_first().ok_or("there is no certificate")?;

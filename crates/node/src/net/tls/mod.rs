@@ -139,6 +139,7 @@ struct Shared {
 
 struct Loaded {
     node_roots: Arc<RootCertStore>,
+    client_cas: RootCertStore,
     connector: Connector,
     peer: Arc<ServerConfig>,
     client: Arc<ServerConfig>,
@@ -284,7 +285,7 @@ impl Tls {
             .map_err(|error| quorate_tls::cause(&error))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         if port == Port::Peer {
-            checks::is_node(chain, &loaded.node_roots)
+            checks::is_peer(chain, &loaded.node_roots, &loaded.client_cas)
                 .map_err(|why| format!("it has no node certificate: {why}"))?;
         }
         let logs_in = !matches!(self.0.settings.usage, Usage::Listener { logs_in: false, .. });
@@ -348,6 +349,11 @@ impl Loaded {
             http: server(Port::Http, false, None),
             connector: Connector::new(node.node_roots.clone(), Some(node.identity.clone())),
             node_roots: node.node_roots.clone(),
+            client_cas: checks::separate_client_cas(
+                &node.identity.cert,
+                &node.node_roots,
+                &node.client_roots,
+            ),
             expiries: all.flat_map(|credentials| credentials.expiries.clone()).collect(),
         }
     }

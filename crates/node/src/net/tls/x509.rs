@@ -9,6 +9,12 @@ use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, BERReader};
 const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
 /// The first byte of the optional field `version`.
 const VERSION_TAG: u8 = 0xa0;
+/// The first byte of the optional field `extensions`.
+const EXTENSIONS_TAG: u8 = 0xa3;
+/// The encoded id of the extension subjectAltName, and the first bytes of two kinds of its names.
+const ALTERNATIVE_NAMES: &[u8] = &[0x06, 3, 0x55, 0x1d, 0x11];
+const DNS_NAME_TAG: u8 = 0x82;
+const IP_ADDRESS_TAG: u8 = 0x87;
 
 /// The one common name of a certificate's subject.
 pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
@@ -41,6 +47,32 @@ pub(super) fn has_name(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let name = ServerName::try_from(host.trim_matches(['[', ']'])).ok();
     let both = webpki::EndEntityCert::try_from(certificate).ok().zip(name);
     both.is_some_and(|(certificate, name)| certificate.verify_is_valid_for_subject_name(&name).is_ok())
+}
+
+/// Whether it has a host name or an IP address among its alternative names. An e-mail address or a URI is neither.
+pub(super) fn has_host(certificate: &CertificateDer<'_>) -> bool {
+    let names = alternative_names(certificate).unwrap_or_default();
+    (names.iter()).any(|name| matches!(name.first(), Some(&(DNS_NAME_TAG | IP_ADDRESS_TAG))))
+}
+
+/// Its encoded alternative names (RFC 5280 §4.2.1.6).
+#[allow(
+    clippy::redundant_closure_for_method_calls,
+    reason = "the methods are not generic over the reader's lifetimes"
+)]
+fn alternative_names(certificate: &CertificateDer<'_>) -> Option<Vec<Vec<u8>>> {
+    let signed = fields(fields(certificate)?.first()?)?;
+    let tagged = signed
+        .last()
+        .filter(|field| field.first() == Some(&EXTENSIONS_TAG))?;
+    // Discarded: a malformed certificate has no names.
+    let extensions = yasna::parse_ber(tagged, |reader| reader.read_tagged_der()).ok()?;
+    let mut extensions = fields(extensions.value())?
+        .into_iter()
+        .filter_map(|extension| fields(&extension));
+    let names = extensions.find(|parts| parts.first().is_some_and(|id| id == ALTERNATIVE_NAMES))?;
+    // Discarded: as above.
+    fields(&yasna::parse_ber(names.last()?, |reader| reader.read_bytes()).ok()?)
 }
 
 /// Its host names, including wildcards.

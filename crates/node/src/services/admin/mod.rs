@@ -5,7 +5,7 @@
 //! 1. [`Broker::admit_request`](crate::Broker::admit_request) checks the role, before the body is read.
 //! 2. [`check_size`] and [`check_nesting`] check the body, and its decoded form is
 //!    [reserved](crate::memory::Account::reserve_decoded), before it is parsed.
-//! 3. [`Admitted::run`] runs the handler. A listing waits for its turn, a panic in a read fails only that request, and a
+//! 3. [`Admitted::run`] runs the handler. A listing waits for its turn, a [panic](crate::panics) is answered with an error, and a
 //!    failed change gets an audit line.
 //!
 //! The role of an RPC only refuses early. The handle still checks each call.
@@ -13,11 +13,9 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `nesting` | the depth of JSON |
-//! | `panics` | catches panics in code that changes nothing |
 //! | `turns` | limits the listings that run at a time |
 
 mod nesting;
-mod panics;
 mod turns;
 
 use futures_util::future::BoxFuture;
@@ -25,11 +23,11 @@ use quorate_core::access::Role;
 pub use quorate_proto::rpc::{self, Rpc};
 
 pub use self::nesting::{JSON_DEPTH_MAX, check_nesting};
-pub use self::panics::{Panicked, catch_panic, panic_fails_only_a_read};
 pub(crate) use self::turns::Turns;
 
 use crate::access::{Login, watch_failures};
 use crate::common::error::BrokerError;
+use crate::net::panics::{self, Scope};
 
 /// Most bytes of a request that carries neither messages nor a file. The largest valid one, a binding with 64 KiB of
 /// escaped headers, has less than half of it.
@@ -99,7 +97,7 @@ impl<'a> Admitted<'a> {
     ///
     /// # Errors
     ///
-    /// If a listing gets no turn in time, or a read panics.
+    /// If a listing gets no turn in time, or the handler panics.
     pub async fn run<T>(
         &self,
         handler: BoxFuture<'_, T>,
@@ -109,23 +107,18 @@ impl<'a> Admitted<'a> {
             true => Some(self.turns.wait(self.login).await?),
             false => None,
         };
-        let handler = async {
-            match matches!(self.rpc.kind, rpc::Kind::Read | rpc::Kind::List) {
-                true => panics::catch_panics(handler).await,
-                false => Ok(handler.await),
-            }
-        };
+        let handler = std::pin::pin!(async {
+            let user = self.login.user().map_or("", |user| user.as_str());
+            panics::inject("request", user.as_bytes());
+            handler.await
+        });
+        let handler = Scope::current().for_request().catch(handler);
         let (response, is_audited) = watch_failures(handler).await;
-        let response = response?;
+        let response = response.map_err(BrokerError::from);
+        let response = response.inspect_err(|bug| self.audit_failure(&bug.to_string()))?;
         if let Some(why) = failure(&response).filter(|_| !is_audited) {
             self.audit_failure(&why);
         }
         Ok(response)
-    }
-}
-
-impl From<Panicked> for BrokerError {
-    fn from(_: Panicked) -> Self {
-        Self::Internal("a bug ended this request; report it, with the node's log".to_owned())
     }
 }

@@ -15,6 +15,7 @@ use super::local::Local;
 use super::{Consumer, Session};
 use crate::common::error::BrokerError;
 use crate::net::memory::Charge;
+use crate::net::panics;
 use crate::shard::outbox::Event;
 
 pub(super) struct Attachment {
@@ -97,6 +98,8 @@ impl Session {
                     let may_repeat = may_repeat || has_moved;
                     if leased.leased_until > now && !(may_repeat && passed.contains(shard, grant)) {
                         passed.insert(shard, grant);
+                        let user = self.login.user().map_or("", |user| user.as_str());
+                        panics::inject("delivery", user.as_bytes());
                         if let Some(link_credit) = link_credit {
                             link_credit.note_passed((!has_moved).then_some((shard, grant)));
                         }

@@ -80,7 +80,7 @@ impl Session {
         }
         // The pipeline keeps this first credit and the later ones in order.
         let mut changes = prefetch.subscribe();
-        let task = Task::spawn(async move {
+        let task = Task::spawn_for_connection(async move {
             loop {
                 let credit = *changes.borrow_and_update();
                 if credit == credit::CANCELLED {

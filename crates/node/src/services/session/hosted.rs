@@ -66,7 +66,7 @@ impl Hosted {
     pub(super) fn start(shared: Arc<Shared>, shard: ShardId) -> Self {
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         Self {
-            task: Task::spawn(stay_attached(shared.clone(), shard, sender)),
+            task: Task::spawn_for_connection(stay_attached(shared.clone(), shard, sender)),
             shard,
             shared,
             chunks,

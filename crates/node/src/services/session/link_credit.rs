@@ -188,7 +188,7 @@ impl Session {
             }),
             changed: Notify::new(),
         });
-        let _task = Task::spawn(link.clone().run());
+        let _task = Task::spawn_for_connection(link.clone().run());
         consumer.link_credit = Some(LinkCredit { link, _task });
     }
 }

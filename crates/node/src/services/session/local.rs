@@ -20,6 +20,7 @@ use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
 use crate::common::task::Task;
 use crate::net::memory::{ALLOWANCE_BYTES, Use};
+use crate::net::panics::Scope;
 use crate::requests::Requester;
 use crate::shard::dispatch::Registered;
 use crate::shard::outbox::{Event, Notice};
@@ -109,7 +110,7 @@ impl Local {
                 };
                 // Most reads come from a cache and need no task.
                 let Some(done) = (&mut step).now_or_never() else {
-                    self.step = Some(Task(tokio::spawn(step)));
+                    self.step = Some(Task(tokio::spawn(Scope::current().around(step))));
                     continue;
                 };
                 done

@@ -362,7 +362,7 @@ impl Session {
             }),
         };
         let shared = self.shared();
-        let task = Task::spawn(async move {
+        let task = Task::spawn_for_connection(async move {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }
@@ -622,6 +622,10 @@ impl Drop for Session {
             && let Some(at) = sessions.iter().position(|(id, _)| *id == self.id)
         {
             sessions.swap_remove(at);
+        }
+        if std::thread::panicking() {
+            // A message whose delivery panics must use up its attempts.
+            self.connection_broke();
         }
         if !mutant!("lease-leaked") {
             drop(self.end());

@@ -1,9 +1,9 @@
 //! The file through which the tools find their node, and their requests to its management API.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
@@ -51,11 +51,16 @@ impl Control {
     }
 }
 
-/// Writes JSON into a file that, if it is new, only its owner can read.
+/// Writes JSON into a file that only its owner can read, unless it is a device or belongs to another user.
 pub(super) fn write_private(path: &Path, content: &impl Serialize) -> io::Result<()> {
     let mut options = File::options();
     let options = options.write(true).create(true).truncate(true).mode(0o600);
-    options.open(path)?.write_all(&serde_json::to_vec(content)?)
+    let mut file = options.open(path)?;
+    if file.metadata()?.is_file() {
+        // The mode above applies only to a new file. One of another user keeps its mode.
+        let _ = file.set_permissions(Permissions::from_mode(0o600));
+    }
+    file.write_all(&serde_json::to_vec(content)?)
 }
 
 impl Api {
