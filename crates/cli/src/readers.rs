@@ -102,6 +102,7 @@ pub(crate) fn readers_table(readers: &[NamedReaderInfo], now_ms: u64) -> String 
         ("OFFSET", Align::Right),
         ("LAG", Align::Right),
         ("STORED", Align::Left),
+        ("OWNER", Align::Left),
     ];
     let rows = Vec::from_iter(readers.iter().map(|reader| {
         let state = if reader.is_active { "active" } else { "away" };
@@ -112,6 +113,7 @@ pub(crate) fn readers_table(readers: &[NamedReaderInfo], now_ms: u64) -> String 
             reader.offset.to_string(),
             reader.lag.to_string(),
             ago(reader.stored_at_ms, now_ms),
+            escaped(reader.owner.as_deref().unwrap_or("-").as_bytes()),
         ]
     }));
     table(columns, &rows)

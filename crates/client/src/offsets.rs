@@ -36,6 +36,9 @@ pub struct NamedReaderInfo {
     pub retention_percent: u64,
     /// The stream begins after the offset, so the reader will miss messages.
     pub is_overtaken: bool,
+    /// The user whom the name belongs to. Others need the permission to configure the stream to use, reset or delete it. None if
+    /// the name has no owner yet.
+    pub owner: Option<String>,
 }
 
 /// The result of [`Client::reset_reader`].
@@ -77,8 +80,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`, `WRONG_QUEUE_TYPE`, `LIMIT_EXCEEDED`, or `INVALID_ARGUMENT` for an
-    /// offset beyond the end. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response arrives.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`, `WRONG_QUEUE_TYPE`, `LIMIT_EXCEEDED`, `ACCESS_REFUSED` for another
+    /// user's name, or `INVALID_ARGUMENT` for an offset beyond the end.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn reset_reader(
         &self,
         queue: impl Into<String>,
@@ -187,5 +191,5 @@ impl OffsetStore {
 }
 
 from_wire! {
-    NamedReaderInfo => NamedReaderInfo { name, offset, lag, is_active, stored_at_ms, retention_percent, is_overtaken }
+    NamedReaderInfo => NamedReaderInfo { name, offset, lag, is_active, stored_at_ms, retention_percent, is_overtaken, owner }
 }

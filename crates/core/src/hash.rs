@@ -115,6 +115,7 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::ReaderNotFound(..) => 32,
         Rejection::ReaderActive(..) => 33,
         Rejection::StaleReader(..) => 34,
+        Rejection::ForeignReader(..) => 35,
     }
 }
 

@@ -79,6 +79,8 @@ pub enum Reply {
         /// a later entry, is sealed by a move, or has its messages in another group.
         is_empty: bool,
     },
+    /// Of the reset or the delete of a reader's name, from machine version 7 on. None if the name is new.
+    FormerOffset(Option<u64>),
 }
 
 /// Messages were accepted: they have the id `first`, and the `count - 1` numbers
@@ -338,6 +340,11 @@ pub enum Rejection {
         "this is no longer the active reader {1:?} of stream {0}: another has taken over, or its offset was reset"
     )]
     StaleReader(QueueName, String),
+    /// The name is not the caller's, who may not configure the stream.
+    #[error(
+        "this user does not own reader {1:?} of stream {0}; choose another name, or get the permission to configure the stream"
+    )]
+    ForeignReader(QueueName, String),
 }
 
 impl Rejection {

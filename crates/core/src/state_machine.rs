@@ -535,7 +535,13 @@ impl StateMachine {
                 queue,
                 reader,
                 change,
-            } => self.change_reader(queue, reader, *change),
+            } => self.change_reader(queue, reader, *change, &Default::default()),
+            Command::ChangeReaderAs {
+                queue,
+                reader,
+                change,
+                caller,
+            } => self.change_reader(queue, reader, *change, caller),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {
                 self.upgrade = self.upgrade.max(Some(*to));

@@ -61,6 +61,7 @@
 //! | 6 | undoing a redrive puts no message into a queue that is moving, or in another placement | `operate` |
 //! | 6 | a delay queue remembers which of its messages are cancels | `publish` |
 //! | 6 | a moved stream keeps its offsets also if its target is recovered during the copy | `stream` |
+//! | 7 | the name of a reader belongs to a user, and a reset or a delete returns the former offset | `stream::readers` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 6 are
 //! released and frozen, so a new command, rule or shape needs a later one.
@@ -145,10 +146,18 @@ impl Command {
     /// proposed. A command that has none stays as it is.
     #[must_use]
     pub fn under(self, in_force: MachineVersion) -> Self {
-        if in_force >= MachineVersion::V4 {
-            return self;
-        }
         match self {
+            Self::ChangeReaderAs {
+                queue,
+                reader,
+                change,
+                ..
+            } if in_force < MachineVersion::V7 => Self::ChangeReader {
+                queue,
+                reader,
+                change,
+            },
+            other if in_force >= MachineVersion::V4 => other,
             Self::BindAsDeclared { binding, .. } => Self::Bind(binding),
             other if in_force >= MachineVersion::V3 => other,
             Self::Offer(publish) => Self::Publish(publish),

@@ -124,6 +124,7 @@ impl StateMachine {
             | Command::ChangeShard(ShardChange::Import(_))
             | Command::TrimStream { .. }
             | Command::ChangeReader { .. }
+            | Command::ChangeReaderAs { .. }
             | Command::Pack(_)
             | Command::Tick => 0,
         };

@@ -47,6 +47,7 @@
  * @property {boolean} is_active
  * @property {boolean} is_overtaken
  * @property {number} stored_at_ms
+ * @property {string | null} owner
  *
  * @typedef {object} Message
  * @property {string} message_id

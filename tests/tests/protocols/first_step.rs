@@ -28,7 +28,7 @@ const CLASSES: [(Class, &str); 5] = [
     (Class::Schedule, "PUT_/api/v1/schedules SetSchedule"),
     (
         Class::Audited,
-        "policies Policy schedules Schedule connections CloseConnections",
+        "policies Policy schedules Schedule connections CloseConnections /readers/ ResetReader DeleteReader",
     ),
     (
         Class::Admin,

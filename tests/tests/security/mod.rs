@@ -9,6 +9,7 @@ mod logins;
 mod permissions;
 mod proxy;
 mod quotas;
+mod readers;
 mod renewal;
 mod replies;
 mod schedules;

@@ -406,7 +406,7 @@ pub enum Command {
     },
     /// Replaces messages of a stream or a history by a block.
     Pack(crate::stream::Pack),
-    /// In the root: changes the [stored offset](crate::stream::NamedReader) of a reader.
+    /// [`ChangeReaderAs`](Self::ChangeReaderAs) for a caller without a login or a permission. Nodes propose it under machine version 6.
     ChangeReader {
         /// The stream.
         queue: QueueName,
@@ -426,6 +426,18 @@ pub enum Command {
         passed: u64,
         /// Most deliveries after that one: 0 to [`MachineVersion::credit_max`].
         credit: u32,
+    },
+    /// In the root: changes the [stored offset](crate::stream::NamedReader) of a reader, unless its name is another user's. The reply to
+    /// a reset or a delete is [`FormerOffset`](crate::outcome::Reply::FormerOffset).
+    ChangeReaderAs {
+        /// The stream.
+        queue: QueueName,
+        /// 1 to 255 bytes.
+        reader: String,
+        /// What to do.
+        change: crate::stream::ReaderChange,
+        /// As the node that received the request has found.
+        caller: Box<crate::stream::ReaderCaller>,
     },
 }
 
@@ -541,6 +553,7 @@ impl Command {
             | Self::RouteLetters { .. }
             | Self::Pack(_)
             | Self::ChangeReader { .. }
+            | Self::ChangeReaderAs { .. }
             | Self::SetCopyLimits(_)
             | Self::ChangeShard(_)
             | Self::ChangeSites(_)
@@ -564,6 +577,7 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
+            Self::ChangeReaderAs { .. } => MachineVersion::V7,
             Self::Transact {
                 settlements,
                 publishes,

@@ -57,7 +57,7 @@ pub enum Timing {
     },
 }
 
-/// The user whose permissions apply to the occurrences of a schedule.
+/// The user whose permissions apply to the occurrences of a schedule, or who has the [name of a reader](crate::stream::NamedReader).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     /// The user.

@@ -32,7 +32,7 @@ use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Page, Record};
 use crate::rate_limit::Bucket;
 use crate::requests::{ClientHead, Executed};
-use crate::schedule::Schedule;
+use crate::schedule::{Owner, Schedule};
 use crate::session::{Consumer, SessionHead};
 use crate::sites::Sites;
 use crate::stream::{Chunk, ReadersByName, StreamHead};
@@ -205,6 +205,8 @@ pub(super) enum Frame<'a> {
     LinkCredit(SessionId, ConsumerId, Cow<'a, LinkCredit>),
     /// Of the message at a position of the queue before it.
     Annotations(u64, Arc<Annotations>),
+    /// Behind `NamedReaders`: one of those names, and its owner.
+    ReaderOwner(Arc<str>, Arc<Owner>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

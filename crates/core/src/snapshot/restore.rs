@@ -393,6 +393,10 @@ impl Restoring {
                 let stream = self.queue().map(|queue| queue.head.id);
                 stream.is_some_and(|id| self.broker.readers.restore(id, readers.into_owned()))
             }
+            Frame::ReaderOwner(name, owner) => {
+                let stream = self.queue().map(|queue| queue.head.id);
+                stream.is_some_and(|id| self.broker.readers.restore_owner(id, &name, owner))
+            }
             Frame::SuspectsWait(wait) => self
                 .queue()
                 .is_some_and(|queue| queue.suspects_wait.replace(wait).is_none()),

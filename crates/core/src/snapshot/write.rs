@@ -123,6 +123,11 @@ impl Snapshot {
             }
             if let Some(readers) = self.readers.by_stream.get(&head.id) {
                 writer.frame(&Frame::NamedReaders(Cow::Borrowed(readers)))?;
+                for (name, reader) in readers.iter() {
+                    if let Some(owner) = &reader.owner {
+                        writer.frame(&Frame::ReaderOwner(name.clone(), owner.clone()))?;
+                    }
+                }
             }
             if let Some(stream) = stream {
                 writer.frame(&Frame::Stream(stream.head))?;

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 pub use self::block::{BlockError, KeptMessage, encode_block};
 pub use self::pack::{Pack, Run};
 pub use self::read::{Backlog, Extent, Slice, Start};
-pub use self::readers::{NamedReader, ReaderChange, check_reader_name};
+pub use self::readers::{NamedReader, ReaderCaller, ReaderChange, check_reader_name};
 pub(crate) use self::readers::{NamedReaders, ReadersByName};
 pub use self::settings::parse_max_age;
 use crate::annotations::{Annotations, annotation_bytes};

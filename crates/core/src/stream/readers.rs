@@ -4,6 +4,9 @@
 //!
 //! A reader claims its name for a session of its own, and is active until that session ends. Only the session of the last claim
 //! can store an offset, so a reader that was taken for dead cannot overwrite the offset of the next one.
+//!
+//! From machine version 7 on, a name belongs to the user who created it. One without an owner goes to the next user who reads under it.
+//! Apply compares the caller with the owner, so of two first users only one gets the name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +18,12 @@ use crate::ids::{QueueId, QueueName, SessionId, Timestamp};
 use crate::limits::{CONSUMER_NAME_BYTES_MAX, NAMED_READERS_MAX, NAMED_READERS_PER_STREAM_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
+use crate::schedule::Owner;
 use crate::state_machine::StateMachine;
+use crate::version::MachineVersion;
 
 /// The state of one name. Persisted in snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedReader {
     /// The reader continues here. It has acked all earlier messages.
     pub offset: u64,
@@ -26,6 +31,18 @@ pub struct NamedReader {
     pub stored_at: Timestamp,
     /// The session of the last claim, which may have ended. None after a reset.
     pub session: Option<SessionId>,
+    /// None if it has been used only without a login, or before machine version 7. It has a frame of its own.
+    #[serde(skip)]
+    pub owner: Option<Arc<Owner>>,
+}
+
+/// Who asks for a change of a name. Persisted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReaderCaller {
+    /// None without a login.
+    pub user: Option<Owner>,
+    /// The caller may configure the stream, and so change the names of others.
+    pub may_configure: bool,
 }
 
 /// A change of one name. Persisted: new variants go to the end.
@@ -82,14 +99,14 @@ pub fn check_reader_name(name: &str) -> Result<(), Rejection> {
 impl StateMachine {
     /// The state of a name, if the stream has it.
     #[must_use]
-    pub fn named_reader(&self, stream: QueueId, name: &str) -> Option<NamedReader> {
-        self.readers.by_stream.get(&stream)?.get(name).copied()
+    pub fn named_reader(&self, stream: QueueId, name: &str) -> Option<&NamedReader> {
+        self.readers.by_stream.get(&stream)?.get(name)
     }
 
     /// The names of a stream, in order.
-    pub fn named_readers(&self, stream: QueueId) -> impl Iterator<Item = (&str, NamedReader)> {
+    pub fn named_readers(&self, stream: QueueId) -> impl Iterator<Item = (&str, &NamedReader)> {
         let readers = self.readers.by_stream.get(&stream).into_iter();
-        (readers.flat_map(|readers| readers.iter())).map(|(name, reader)| (&**name, *reader))
+        (readers.flat_map(|readers| readers.iter())).map(|(name, reader)| (&**name, reader))
     }
 
     /// The streams that have named readers.
@@ -99,12 +116,36 @@ impl StateMachine {
 
     /// The session of a name's active reader.
     #[must_use]
-    pub fn active_reader(&self, reader: NamedReader) -> Option<SessionId> {
+    pub fn active_reader(&self, reader: &NamedReader) -> Option<SessionId> {
         (reader.session).filter(|session| self.sessions.by_id.contains_key(session))
     }
 
-    /// See [`Command::ChangeReader`](crate::command::Command::ChangeReader).
-    pub(crate) fn change_reader(&mut self, queue: &QueueName, name: &str, change: ReaderChange) -> Outcome {
+    /// Whether a user needs the permission to configure the stream for this change. Anyone may read under a name that has no owner,
+    /// but not reset or delete it.
+    #[must_use]
+    pub fn is_foreign_reader(
+        &self,
+        queue: &QueueName,
+        name: &str,
+        change: ReaderChange,
+        user: Option<&Owner>,
+    ) -> bool {
+        let known = self.queue_named(queue).and_then(|id| self.named_reader(id, name));
+        self.version >= MachineVersion::V7
+            && known.is_some_and(|reader| match reader.owner.as_deref() {
+                Some(owner) => user != Some(owner),
+                None => change.overrides_offset(),
+            })
+    }
+
+    /// See [`Command::ChangeReaderAs`](crate::command::Command::ChangeReaderAs).
+    pub(crate) fn change_reader(
+        &mut self,
+        queue: &QueueName,
+        name: &str,
+        change: ReaderChange,
+        caller: &ReaderCaller,
+    ) -> Outcome {
         let id = self.queue_id(queue)?;
         self.existing_queue(id).head.settings.check_has_offsets(queue)?;
         check_reader_name(name)?;
@@ -112,6 +153,13 @@ impl StateMachine {
         let active = known.and_then(|reader| self.active_reader(reader));
         let refused =
             |rejection: fn(QueueName, String) -> Rejection| Err(rejection(queue.clone(), name.to_owned()));
+        if !caller.may_configure && self.is_foreign_reader(queue, name, change, caller.user.as_ref()) {
+            return refused(Rejection::ForeignReader);
+        }
+        let reply = match self.version >= MachineVersion::V7 && change.overrides_offset() {
+            true => Reply::FormerOffset(known.map(|reader| reader.offset)),
+            false => Reply::Done,
+        };
         let (offset, session) = match (change, known) {
             (ReaderChange::Claim { stream, .. }, _) if stream != id => {
                 return Err(Rejection::QueueNotFound(queue.clone()));
@@ -132,20 +180,32 @@ impl StateMachine {
             (ReaderChange::Delete, None) => return refused(Rejection::ReaderNotFound),
             (ReaderChange::Delete, Some(_)) if active.is_none() => {
                 self.readers.remove(id, name);
-                return Ok(Reply::Done);
+                return Ok(reply);
             }
             (ReaderChange::Claim { .. } | ReaderChange::Delete, _) => {
                 return refused(Rejection::ReaderActive);
             }
         };
         let unchanged = known.filter(|reader| reader.offset == offset);
+        let owner = match known {
+            Some(reader) if reader.owner.is_some() || change.overrides_offset() => reader.owner.clone(),
+            _ => caller.user.clone().map(Arc::new),
+        };
         let reader = NamedReader {
             offset,
             stored_at: unchanged.map_or(self.now, |reader| reader.stored_at),
             session,
+            owner,
         };
         self.readers.set(id, name, reader)?;
-        Ok(Reply::Done)
+        Ok(reply)
+    }
+}
+
+impl ReaderChange {
+    /// Whether it is a reset or a delete, which change the offset without reading.
+    fn overrides_offset(self) -> bool {
+        matches!(self, Self::Reset(_) | Self::Delete)
     }
 }
 
@@ -154,6 +214,13 @@ impl NamedReaders {
     pub(crate) fn restore(&mut self, stream: QueueId, readers: ReadersByName) -> bool {
         self.count += readers.len();
         !readers.is_empty() && self.by_stream.insert(stream, Arc::new(readers)).is_none()
+    }
+
+    /// Adds an owner from a snapshot. Returns false if there is no such name, or it has one already.
+    pub(crate) fn restore_owner(&mut self, stream: QueueId, name: &str, owner: Arc<Owner>) -> bool {
+        let readers = self.by_stream.get_mut(&stream).map(Arc::make_mut);
+        let reader = readers.and_then(|readers| readers.get_mut(name));
+        reader.is_some_and(|reader| reader.owner.replace(owner).is_none())
     }
 
     pub(crate) fn remove_stream(&mut self, stream: QueueId) {

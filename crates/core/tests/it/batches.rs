@@ -3,6 +3,7 @@
 #![allow(clippy::disallowed_methods)] // reads samples
 
 mod version_6;
+mod version_7;
 
 use std::assert_matches;
 use std::path::Path;

@@ -27,7 +27,7 @@
 //! | `pause-schedule`, `resume-schedule`, `delete-schedule` NAME, `run` NAME LABEL | |
 //! | `advance` NAME next= [LABEL or refused=REASON] [planned= missed= revision=] | the leader's step; planned and revision: the schedule's unless given |
 //! | `trim` QUEUE OFFSET, `pack` QUEUE from= count= | the leader's step, also for fewer messages than it would pack |
-//! | `claim`, `store` QUEUE READER SESSION OFFSET, `reset` QUEUE READER OFFSET, `forget` QUEUE READER, `readers` QUEUE | stored offsets; the offset of a claim is its start |
+//! | `claim`, `store` QUEUE READER SESSION OFFSET, `reset` QUEUE READER OFFSET, `forget` QUEUE READER, `readers` QUEUE | stored offsets; the offset of a claim is its start. A change by `user=NAME [key=N]` lacks the permission to configure, unless it has `configure=1` |
 //! | `read` QUEUE [from= since=] | a stream or a history; from: `first`, `last`, `next` or an offset |
 //! | `upgrade` | from machine version 1 to the newest |
 //! | `failover` | a new leadership begins |
@@ -71,7 +71,9 @@ use quorate_core::schedule::{
     Advance, Attempt, Definition, Next, Occurrence, OccurrenceResult, Refusal, Schedule, ScheduleChange,
     Timing,
 };
-use quorate_core::stream::{Chunk, Extent, KeptMessage, Pack, ReaderChange, Run, Start, encode_block};
+use quorate_core::stream::{
+    Chunk, Extent, KeptMessage, Pack, ReaderCaller, ReaderChange, Run, Start, encode_block,
+};
 use quorate_core::{MachineVersion, Meta, Repeated, StateMachine, invariants};
 
 /// A test for each topic, and one that no topic is left out.
@@ -261,6 +263,8 @@ impl Script {
                 let empty = if *is_empty { ", queue is empty" } else { "" };
                 writeln!(out, "{unreported} unreported{empty}").unwrap();
             }
+            Ok(Reply::FormerOffset(Some(offset))) => writeln!(out, "ok, was at {offset}").unwrap(),
+            Ok(Reply::FormerOffset(None)) => out.push_str("ok, is new\n"),
             Ok(Reply::Waiting) => out.push_str("waiting\n"),
             Ok(Reply::Settled(settled)) => {
                 for settled in settled {
@@ -662,11 +666,22 @@ impl Script {
             "reset" => ReaderChange::Reset(offset(args)?),
             _ => ReaderChange::Delete,
         };
-        Ok(Command::ChangeReader {
+        let name = args
+            .take_key("user")
+            .map(quorate_core::ids::UserName::new)
+            .transpose()?;
+        let key = quorate_core::access::Secret([u8::try_from(number(args, "key", 0)?)?; 32]);
+        let caller = Box::new(ReaderCaller {
+            may_configure: number(args, "configure", name.is_none().into())? > 0,
+            user: name.map(|name| quorate_core::schedule::Owner { name, key }),
+        });
+        Ok(Command::ChangeReaderAs {
             queue,
             reader,
             change,
-        })
+            caller,
+        }
+        .under(self.broker.machine_version()))
     }
 
     fn readers(&self, args: &mut ArgumentConsumer<'_>, out: &mut String) -> Result<()> {
@@ -677,9 +692,10 @@ impl Script {
             let backlog = self
                 .broker
                 .stream_backlog(stream, reader.offset, self.broker.now());
+            let owner = (reader.owner.as_ref()).map_or_default(|owner| format!(" of {}", owner.name));
             writeln!(
                 out,
-                "{name} at {}, {state}: {:?}",
+                "{name}{owner} at {}, {state}: {:?}",
                 reader.offset,
                 backlog.ok_or("no stream")?
             )?;

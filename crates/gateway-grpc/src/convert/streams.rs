@@ -75,6 +75,7 @@ pub(crate) fn stream_info(read_index: u64, info: StreamInfo) -> v1::GetStreamRes
         stored_at_ms: reader.stored_at.0,
         retention_percent: reader.backlog.retention_percent,
         is_overtaken: reader.backlog.is_overtaken,
+        owner: reader.owner.map_or_default(|owner| owner.to_string()),
     });
     v1::GetStreamResponse {
         named_readers: named_readers.collect(),

@@ -144,6 +144,7 @@ function namedReadersSection(view, stream, readers) {
       ["Offset", ({ offset }) => offset, "number"],
       ["Lag", ({ lag }) => number(lag), "number"],
       ["Unchanged for", ({ stored_at_ms }) => age(stored_at_ms), "number"],
+      ["Owner", ({ owner }) => owner ?? "", "text"],
       [
         "",
         ({ name, is_active }) => [

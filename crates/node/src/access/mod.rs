@@ -20,6 +20,7 @@
 //! | `throttle` | rate limit for password guesses |
 //! | `rights` | the permissions that each command and each read requires |
 //! | `kept` | who may remove the messages of a stream or a history |
+//! | `readers` | who may use the name of a stream's reader |
 //! | `topics` | the routing keys that a user may use on a topic exchange |
 //! | `patterns` | a cache of compiled patterns |
 //! | `replies` | keeps the names of direct-reply queues secret |
@@ -41,6 +42,7 @@ mod operator;
 mod passwords;
 mod patterns;
 mod provider_token;
+mod readers;
 mod replies;
 mod reserved;
 mod rights;

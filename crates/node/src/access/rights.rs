@@ -334,7 +334,17 @@ impl Rights<'_> {
                 self.dead_letter_targets(name, settings)
             }
             Command::TrimStream { name, .. } => self.trim(name),
-            Command::ChangeReader { queue, .. } => self.check(Read, queue),
+            Command::ChangeReader {
+                queue,
+                reader,
+                change,
+            }
+            | Command::ChangeReaderAs {
+                queue,
+                reader,
+                change,
+                ..
+            } => self.reader_change(queue, reader, *change),
             Command::DeclareExchange { name, settings, .. } | Command::UpdateExchange { name, settings } => {
                 self.check(Configure, name)?;
                 settings.alternate.iter().flatten().try_for_each(|alternate| {

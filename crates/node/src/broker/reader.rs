@@ -134,7 +134,9 @@ impl Broker {
             settings.check_has_offsets(&name)?;
             let (offset, extent) = seek(&requester, (&name, id), 0, options.start).await?;
             if let Some(reader) = &options.reader
-                && (self.groups().look_at_root(|state| state.named_reader(id, reader))).is_none()
+                && self
+                    .groups()
+                    .look_at_root(|state| state.named_reader(id, reader).is_none())
             {
                 check_within(&name, "start", offset, extent)?;
             }

@@ -131,15 +131,8 @@ impl Broker {
             session: SessionId(token),
             offset,
         };
-        self.propose_change(
-            None,
-            Command::ChangeReader {
-                queue,
-                reader,
-                change,
-            },
-        )
-        .await
+        let (position, _) = self.change_reader(None, &queue, &reader, change).await?;
+        Ok((position, ()))
     }
 
     /// Sets the stored offset of a named reader, and returns it. An active reader continues there.
@@ -151,17 +144,7 @@ impl Broker {
         to: Start,
     ) -> Answered<u64> {
         let offset = self.offset_of(&queue, "to", to).await?;
-        let change = ReaderChange::Reset(offset);
-        let (position, ()) = self
-            .propose_change(
-                id,
-                Command::ChangeReader {
-                    queue,
-                    reader,
-                    change,
-                },
-            )
-            .await?;
+        let (position, ()) = self.override_offset(id, &queue, &reader, Some(offset)).await?;
         Ok((position, offset))
     }
 
@@ -172,14 +155,54 @@ impl Broker {
         queue: QueueName,
         reader: String,
     ) -> Answered<()> {
-        let change = ReaderChange::Delete;
-        self.propose_change(
+        self.requester.read_barrier().await?;
+        self.override_offset(id, &queue, &reader, None).await
+    }
+
+    /// Resets a name to an offset, or deletes it. Its audit line has the former offset, with which an operator can undo it.
+    async fn override_offset(
+        &self,
+        id: Option<RequestId>,
+        queue: &QueueName,
+        reader: &str,
+        to: Option<u64>,
+    ) -> Answered<()> {
+        let seen = self
+            .groups()
+            .look_at_root(|state| Some(state.named_reader(state.queue_named(queue)?, reader)?.offset));
+        let change = to.map_or(ReaderChange::Delete, ReaderChange::Reset);
+        let result = self.change_reader(id, queue, reader, change).await;
+        let former = match result {
+            Ok((_, Reply::FormerOffset(former))) => former,
+            // A refusal has none, and neither has a reply of machine version 6.
+            _ => seen,
+        };
+        let former = former.map_or_else(|| "none".to_owned(), |offset| offset.to_string());
+        let name = format!(
+            "reader '{reader}' of stream '{}' in vhost '{}'",
+            queue.as_str(),
+            queue.vhost()
+        );
+        let what = match to {
+            Some(offset) => format!("reset {name} to offset {offset} (former offset: {former})"),
+            None => format!("delete {name} (former offset: {former})"),
+        };
+        let (position, _) = self.audited(&what, std::future::ready(result)).await?;
+        Ok((position, ()))
+    }
+
+    async fn change_reader(
+        &self,
+        id: Option<RequestId>,
+        queue: &QueueName,
+        reader: &str,
+        change: ReaderChange,
+    ) -> Answered<Reply> {
+        let login = self.requester.login();
+        let caller = login.rights()?.reader_caller(queue);
+        self.propose(
             id,
-            Command::ChangeReader {
-                queue,
-                reader,
-                change,
-            },
+            login.reader_command(queue.clone(), reader.to_owned(), change, caller),
         )
         .await
     }

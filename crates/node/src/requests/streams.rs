@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::StateMachine;
-use quorate_core::ids::{MessageId, Millis, QueueId, QueueName, ShardId, Timestamp};
+use quorate_core::ids::{MessageId, Millis, QueueId, QueueName, ShardId, Timestamp, UserName};
 use quorate_core::limits::BLOCK_BYTES_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_core::stream::{Backlog, Chunk, Details, Extent, KeptMessage, Slice, Start};
@@ -52,6 +52,8 @@ pub struct StreamMessage {
 pub struct NamedReaderInfo {
     /// Its name.
     pub name: String,
+    /// The user whom the name belongs to, if it has one.
+    pub owner: Option<UserName>,
     /// The reader continues here.
     pub offset: u64,
     /// When the offset last changed, in wall time.
@@ -217,6 +219,7 @@ impl Requester {
         let mut readers = self.groups().look_at_root(|state| {
             Vec::from_iter(state.named_readers(id).map(|(name, reader)| NamedReaderInfo {
                 name: name.to_owned(),
+                owner: reader.owner.as_ref().map(|owner| owner.name.clone()),
                 offset: reader.offset,
                 stored_at: state.wall_offset().to_wall(reader.stored_at),
                 is_active: state.active_reader(reader).is_some(),

@@ -1,7 +1,7 @@
 //! Holds the name of a stream's reader, and stores its offset.
 //!
 //! A task waits until no reader has the name, and claims it for a session of its own. So the name is free again whenever a session
-//! would end: with its reader, or with its node. The task waits again if it loses the name.
+//! would end: with its reader, or with its node. The task waits again if it loses the name, and fails if the name is another user's.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_core::MachineVersion;
 use quorate_core::command::Command;
 use quorate_core::ids::{QueueId, QueueName, SessionId, ShardId};
 use quorate_core::outcome::Rejection;
-use quorate_core::stream::{NamedReader, ReaderChange};
+use quorate_core::stream::{NamedReader, ReaderCaller, ReaderChange};
 use quorate_mutants::mutant;
 use tokio::sync::watch;
 
@@ -34,6 +35,8 @@ pub struct Claim(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     session: SessionId,
+    /// As it was at the claim.
+    caller: ReaderCaller,
     start: u64,
     has_ended: AtomicBool,
     acks: Mutex<Acks>,
@@ -112,7 +115,7 @@ impl Claim {
         acks.read_to = next_offset;
     }
 
-    fn new(session: SessionId, start: u64) -> Self {
+    fn new(session: SessionId, caller: ReaderCaller, start: u64) -> Self {
         let acks = Acks {
             unsettled: BTreeSet::new(),
             read_to: start,
@@ -120,6 +123,7 @@ impl Claim {
         };
         Self(Arc::new(Shared {
             session,
+            caller,
             start,
             has_ended: AtomicBool::new(false),
             acks: Mutex::new(acks),
@@ -175,7 +179,11 @@ impl ReaderName {
         let id = SessionId(rand::random::<u64>().max(1));
         let requester = &requester.for_connection(id);
         let turn = async {
-            while self.is_taken(requester) {
+            loop {
+                self.check_access(requester, id).await?;
+                if !self.is_taken(requester) {
+                    break;
+                }
                 standing.send_if_modified(|standing| {
                     !matches!(std::mem::replace(standing, Standing::Waiting), Standing::Waiting)
                 });
@@ -211,22 +219,18 @@ impl ReaderName {
         session: SessionId,
         standing: &watch::Sender<Standing>,
     ) -> Result<(), BrokerError> {
-        let (stream, start) = (self.stream, self.start);
-        execute(
-            requester,
-            self.command(ReaderChange::Claim {
-                session,
-                stream,
-                start,
-            }),
-        )
-        .await?;
+        let caller = requester.login().rights()?.reader_caller(&self.queue);
+        execute(requester, self.command(requester, self.claim(session), &caller)).await?;
         let Some(reader) = self.held_by(requester, session) else {
             return Ok(());
         };
-        let claim = Claim::new(session, reader.offset);
+        let claim = Claim::new(session, caller, reader.offset);
         standing.send_replace(Standing::Active(claim.clone()));
-        while self.held_by(requester, session).is_some() {
+        while let Some(reader) = self.held_by(requester, session) {
+            // It has another user's name only for as long as it may configure the stream.
+            if reader.owner.is_some() && reader.owner.as_deref() != claim.0.caller.user.as_ref() {
+                self.check_access(requester, session).await?;
+            }
             tokio::time::sleep(STORE_EVERY).await;
             if let Some(store) = self.store_command(requester, &claim) {
                 execute(requester, store).await?;
@@ -235,19 +239,36 @@ impl ReaderName {
         Ok(())
     }
 
-    /// None unless the claim is current, and its offset is above the stored one.
-    fn store_command(&self, requester: &Requester, claim: &Claim) -> Option<Command> {
-        let (session, offset) = (claim.0.session, claim.offset());
-        let stored = self.held_by(requester, session)?.offset;
-        (offset > stored).then(|| self.command(ReaderChange::Store { session, offset }))
+    /// Fails if the caller may not claim the name.
+    async fn check_access(&self, requester: &Requester, session: SessionId) -> Result<(), BrokerError> {
+        // The check is by the requester's rights, whichever caller the command has.
+        let claim = self.command(requester, self.claim(session), &ReaderCaller::default());
+        requester.check_before_forwarding(&claim).await
     }
 
-    fn command(&self, change: ReaderChange) -> Command {
-        Command::ChangeReader {
-            queue: self.queue.clone(),
-            reader: self.name.clone(),
-            change,
+    /// None unless the claim is current, and there is something to store: a higher offset, or the owner of a name that was claimed
+    /// before machine version 7.
+    fn store_command(&self, requester: &Requester, claim: &Claim) -> Option<Command> {
+        let (session, offset, caller) = (claim.0.session, claim.offset(), &claim.0.caller);
+        let stored = self.held_by(requester, session)?;
+        let lacks_owner = stored.owner.is_none()
+            && caller.user.is_some()
+            && requester.groups().root().machine_version() >= MachineVersion::V7;
+        (offset > stored.offset || lacks_owner)
+            .then(|| self.command(requester, ReaderChange::Store { session, offset }, caller))
+    }
+
+    fn claim(&self, session: SessionId) -> ReaderChange {
+        let (stream, start) = (self.stream, self.start);
+        ReaderChange::Claim {
+            session,
+            stream,
+            start,
         }
+    }
+
+    fn command(&self, requester: &Requester, change: ReaderChange, caller: &ReaderCaller) -> Command {
+        (requester.login()).reader_command(self.queue.clone(), self.name.clone(), change, caller.clone())
     }
 
     fn is_taken(&self, requester: &Requester) -> bool {
@@ -258,7 +279,8 @@ impl ReaderName {
     }
 
     fn held_by(&self, requester: &Requester, session: SessionId) -> Option<NamedReader> {
-        let reader = (requester.groups()).look_at_root(|state| state.named_reader(self.stream, &self.name));
+        let reader =
+            (requester.groups()).look_at_root(|state| state.named_reader(self.stream, &self.name).cloned());
         reader.filter(|reader| reader.session == Some(session))
     }
 }
@@ -277,7 +299,10 @@ async fn execute(requester: &Requester, command: Command) -> Result<(), BrokerEr
     match requester.execute_own(Some(command)).await {
         Err(
             BrokerError::Rejected(
-                Rejection::ReaderActive(..) | Rejection::StaleReader(..) | Rejection::SessionNotFound,
+                Rejection::ReaderActive(..)
+                | Rejection::StaleReader(..)
+                | Rejection::ForeignReader(..)
+                | Rejection::SessionNotFound,
             )
             | BrokerError::Unknown(_),
         ) => requester.execute_own(None).await.map(drop),

@@ -1717,6 +1717,10 @@ pub struct NamedReaderInfo {
     /// The stream begins after the offset, so the reader will miss messages.
     #[prost(bool, tag = "7")]
     pub is_overtaken: bool,
+    /// The user whom the name belongs to. Others need the permission to configure the stream to use, reset or delete it. Empty if the name
+    /// has no owner yet.
+    #[prost(string, tag = "8")]
+    pub owner: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamReaderInfo {

@@ -30,8 +30,8 @@ pub const READ_STREAM: Rpc = Rpc { path: "/quorate.v1.Broker/ReadStream", kind: 
 pub const GET_STREAM: Rpc = Rpc { path: "/quorate.v1.Broker/GetStream", kind: Kind::Read, role: Role::Any, retry: Retry::Always, audit: None, action: "get stream", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const TRIM_STREAM: Rpc = Rpc { path: "/quorate.v1.Broker/TrimStream", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: None, action: "trim stream", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const STORE_OFFSET: Rpc = Rpc { path: "/quorate.v1.Broker/StoreOffset", kind: Kind::Messages, role: Role::Any, retry: Retry::Idempotent, audit: None, action: "store offset", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
-pub const RESET_READER: Rpc = Rpc { path: "/quorate.v1.Broker/ResetReader", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: None, action: "reset reader", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
-pub const DELETE_READER: Rpc = Rpc { path: "/quorate.v1.Broker/DeleteReader", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: None, action: "delete reader", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
+pub const RESET_READER: Rpc = Rpc { path: "/quorate.v1.Broker/ResetReader", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: Some("reset a reader"), action: "reset reader", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
+pub const DELETE_READER: Rpc = Rpc { path: "/quorate.v1.Broker/DeleteReader", kind: Kind::Change, role: Role::Any, retry: Retry::WithId, audit: Some("delete a reader"), action: "delete reader", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const REPLAY: Rpc = Rpc { path: "/quorate.v1.Broker/Replay", kind: Kind::Messages, role: Role::Any, retry: Retry::WithId, audit: None, action: "replay", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 /// Passes the unary RPCs of this service to a macro.
 #[macro_export]

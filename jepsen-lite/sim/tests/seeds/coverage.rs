@@ -18,6 +18,10 @@ use crate::FLEET;
 /// The commands and settings that the scenario need not use, each with the reason.
 const UNUSED: &[(&str, &str)] = &[
     (
+        "ChangeReader",
+        "nodes send ChangeReaderAs instead, from machine version 7 on",
+    ),
+    (
         "ChangeSites",
         "only zones, standbys and recoveries send it, and those are steps of a schedule",
     ),

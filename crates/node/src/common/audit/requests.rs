@@ -165,7 +165,7 @@ fn command(command: &Command, reply: Option<&Reply>, state: &StateMachine) -> (&
             "trim-stream",
             object! { queue: text(name), before: text(before), purged: removed },
         ),
-        Command::ChangeReader { queue, reader, .. } => (
+        Command::ChangeReader { queue, reader, .. } | Command::ChangeReaderAs { queue, reader, .. } => (
             "change-reader",
             object! { queue: text(queue), reader: text(reader) },
         ),

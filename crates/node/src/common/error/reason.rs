@@ -127,6 +127,7 @@ impl Reason {
             Rejection::ReaderNotFound(..) => Self::ReaderNotFound,
             Rejection::ReaderActive(..) => Self::ReaderActive,
             Rejection::StaleReader(..) => Self::StaleReader,
+            Rejection::ForeignReader(..) => Self::AccessRefused,
         }
     }
 }
@@ -188,6 +189,7 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
         | Rejection::ReaderNotFound(queue, _)
         | Rejection::ReaderActive(queue, _)
         | Rejection::StaleReader(queue, _)
+        | Rejection::ForeignReader(queue, _)
         | Rejection::SingleActiveConsumer(queue) => {
             vec![pair("queue", queue)]
         }

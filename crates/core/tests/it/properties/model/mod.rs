@@ -641,6 +641,7 @@ impl Model {
             | Command::TrimStream { .. }
             | Command::Pack(_)
             | Command::ChangeReader { .. }
+            | Command::ChangeReaderAs { .. }
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
