@@ -147,8 +147,9 @@ ALLOWED = (
     ),
     Row(
         "Permissions",
-        "They apply from `quorate auth enable` on. An administrator needs none. Write on a queue allows a "
-        "publish to it through the default exchange. A passive declare needs any one of the three.",
+        "An administrator needs none, and nor does `guest` while [no login is needed](security.md#logins). "
+        "Write on a queue allows a publish to it through the default exchange. A passive declare needs any "
+        "one of the three.",
     ),
     Row(
         "Server properties",
