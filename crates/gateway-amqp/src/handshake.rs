@@ -14,8 +14,10 @@ use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::table::{as_str, field, json_object, short, string, table};
 use tokio::time::Instant;
 
+use crate::Config;
 use crate::error::{Code, Fault, Result};
 use crate::frame::{self, Payload};
+use crate::sasl::{Mechanism, Sasl};
 use crate::v1::UNAUTHORIZED_ACCESS;
 use crate::wire::{FRAME_MAX, FRAME_MIN, Wire};
 
@@ -77,8 +79,9 @@ pub(crate) async fn before<T>(deadline: Instant, part: impl Future<Output = Resu
 }
 
 /// What follows the protocol header of 0-9-1.
-pub(crate) async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u16) -> Result<Opened> {
-    wire.send(0, AMQPMethod::Start(start(broker.certificate_name().is_some())));
+pub(crate) async fn open(wire: &mut Wire, broker: &Broker, config: &Config) -> Result<Opened> {
+    let mechanisms = config.sasl.offered(broker).join(" ");
+    wire.send(0, AMQPMethod::Start(start(&mechanisms)));
     let AMQPMethod::StartOk(mut start_ok) = next_method(wire)
         .await
         .inspect_err(|_| audit_if_oversized(wire))?
@@ -86,14 +89,14 @@ pub(crate) async fn open(wire: &mut Wire, broker: &Broker, heartbeat_seconds: u1
         return Err(unexpected("start-ok"));
     };
     let client = ClientProperties::of(&std::mem::take(&mut start_ok.client_properties));
-    let broker = login(wire, broker, &start_ok, &client).await?;
+    let broker = login(wire, broker, &config.sasl, &start_ok, &client).await?;
 
     wire.send(
         0,
         AMQPMethod::Tune(Tune {
             channel_max: CHANNEL_MAX,
             frame_max: FRAME_MAX,
-            heartbeat: heartbeat_seconds,
+            heartbeat: config.heartbeat_seconds,
         }),
     );
     let AMQPMethod::TuneOk(tuned) = next_method(wire).await? else {
@@ -190,7 +193,7 @@ pub(crate) async fn read_protocol_header(wire: &mut Wire) -> Result<Version> {
     Err(Fault::Broken("the protocol header is wrong"))
 }
 
-fn start(has_certificate: bool) -> Start {
+fn start(mechanisms: &str) -> Start {
     let capabilities = table(CAPABILITIES.map(|name| (name, AMQPValue::Boolean(true))));
     Start {
         version_major: 0,
@@ -202,12 +205,7 @@ fn start(has_certificate: bool) -> Start {
             ("rabbitmq_compatibility", string("4.2")),
             ("capabilities", AMQPValue::FieldTable(capabilities)),
         ]),
-        mechanisms: if has_certificate {
-            "PLAIN AMQPLAIN EXTERNAL"
-        } else {
-            "PLAIN AMQPLAIN"
-        }
-        .into(),
+        mechanisms: mechanisms.into(),
         locales: "en_US".into(),
     }
 }
@@ -216,6 +214,7 @@ fn start(has_certificate: bool) -> Start {
 async fn login(
     wire: &mut Wire,
     broker: &Broker,
+    sasl: &Sasl,
     start_ok: &StartOk,
     client: &ClientProperties,
 ) -> Result<Broker> {
@@ -226,17 +225,17 @@ async fn login(
         })?;
         Ok::<_, Fault>(Credentials::Password(user, Secret(password)))
     };
-    let credentials = match (mechanism, broker.certificate_name()) {
-        ("PLAIN", _) => password(plain(response))?,
-        ("AMQPLAIN", _) => password(amqplain(response))?,
-        ("EXTERNAL", Some(name)) => Credentials::Certificate(name.to_owned()),
-        ("EXTERNAL", None) => {
+    let credentials = match (sasl.enabled(mechanism), broker.certificate_name()) {
+        (Some(Mechanism::Plain), _) => password(plain(response))?,
+        (Some(Mechanism::Amqplain), _) => password(amqplain(response))?,
+        (Some(Mechanism::External), Some(name)) => Credentials::Certificate(name.to_owned()),
+        (Some(Mechanism::External), None) => {
             return Err(Code::AccessRefused.because("EXTERNAL needs a client certificate with a common name"));
         }
         _ => {
-            return Err(
-                Code::CommandInvalid.because(format_args!("there is no mechanism {mechanism:?}; use PLAIN"))
-            );
+            let offered = sasl.offered(broker).join(" or ");
+            return Err(Code::CommandInvalid
+                .because(format_args!("there is no mechanism {mechanism:?}; use {offered}")));
         }
     };
     match wire.during(authenticate(broker, &credentials)).await? {

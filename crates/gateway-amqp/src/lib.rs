@@ -17,6 +17,7 @@
 //! | `transaction` | `tx.select`, commits, rollbacks |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
 //! | `settlements` | the settlements that wait for a command, and automatic acks |
+//! | `sasl` | the mechanisms of a login |
 //! | `timeout` | consumer timeouts |
 //! | `stream` | the consumers of streams |
 //! | `properties` | message properties, in and out |
@@ -36,6 +37,7 @@ mod handshake;
 mod properties;
 mod publish;
 mod running;
+mod sasl;
 mod settlements;
 mod stream;
 mod timeout;
@@ -52,6 +54,7 @@ pub use quorate_rabbitmq::message::stored_routing;
 
 use crate::connection::Connection;
 use crate::handshake::{HANDSHAKE_WITHIN, Version, before};
+pub use crate::sasl::{Mechanism, Sasl};
 use crate::wire::Wire;
 
 /// The handshake has a time limit of its own. The refusal is `connection.close` with 530.
@@ -61,18 +64,20 @@ const OPENING: Opening = Opening {
 };
 
 /// The settings of a listener.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Config {
     /// The heartbeat that clients are offered.
     pub heartbeat_seconds: u16,
     /// The timeout of a consumer if neither it nor its queue has one. Zero = none.
     pub consumer_timeout: Millis,
+    /// Which logins it takes.
+    pub sasl: Sasl,
 }
 
 /// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
 pub fn serve(listener: Listener, config: Config, broker: Broker, shutdown: Task) -> Task {
-    let serve = move |broker, socket| -> Task { Box::pin(serve_connection(broker, socket, config)) };
+    let serve = move |broker, socket| -> Task { Box::pin(serve_connection(broker, socket, config.clone())) };
     broker.serve(listener.with_opening(OPENING), "amqp", shutdown, Box::new(serve))
 }
 
@@ -81,14 +86,8 @@ pub async fn serve_connection(broker: Broker, socket: Socket, config: Config) {
     let mut wire = Wire::new(socket);
     let deadline = tokio::time::Instant::now() + HANDSHAKE_WITHIN;
     let opened = match before(deadline, handshake::read_protocol_header(&mut wire)).await {
-        Ok(Version::V091) => {
-            Box::pin(before(
-                deadline,
-                handshake::open(&mut wire, &broker, config.heartbeat_seconds),
-            ))
-            .await
-        }
-        Ok(Version::V1) => return Box::pin(v1::serve(wire, &broker, config, deadline)).await,
+        Ok(Version::V091) => Box::pin(before(deadline, handshake::open(&mut wire, &broker, &config))).await,
+        Ok(Version::V1) => return Box::pin(v1::serve(wire, &broker, &config, deadline)).await,
         Err(fault) => Err(fault),
     };
     match opened {

@@ -50,7 +50,7 @@ pub(crate) struct Connection {
 
 /// The other end of a connection.
 pub(crate) struct Client {
-    logins: Logins,
+    logins: Arc<Logins>,
     socket: Arc<Control>,
     has_logged_in: Notify,
 }
@@ -63,7 +63,7 @@ impl Connection {
     pub(crate) fn new(broker: &Broker, socket: Socket) -> Self {
         socket.control().set_multiplexed(true);
         let client = Arc::new(Client {
-            logins: Logins::new(broker.for_socket(&socket)),
+            logins: Arc::new(Logins::new(broker.for_socket(&socket))),
             socket: socket.control().clone(),
             has_logged_in: Notify::new(),
         });
@@ -106,15 +106,20 @@ impl Client {
         }
     }
 
-    async fn login(&self, path: &str, authorization: Option<&[u8]>) -> Result<Caller, BrokerError> {
+    async fn login(
+        &self,
+        logins: &Logins,
+        path: &str,
+        authorization: Option<&[u8]>,
+    ) -> Result<Caller, BrokerError> {
         let login = match path {
-            "/quorate.v1.Broker/Settle" => self.logins.login_to_settle(authorization).await,
-            _ => self.logins.login(authorization).await,
+            "/quorate.v1.Broker/Settle" => logins.login_to_settle(authorization).await,
+            _ => logins.login(authorization).await,
         };
         let login = match login {
             // The status of a node that waits to be added is open to all, and shows an operator why it cannot check a login.
             Err(error @ BrokerError::NotCurrent) if path == "/quorate.v1.Cluster/Status" => {
-                let anonymous = self.logins.anonymous();
+                let anonymous = logins.anonymous();
                 anonymous.require_role(Role::User).map_err(|_| error)?;
                 Arc::new(anonymous.clone().into())
             }
@@ -200,14 +205,27 @@ where
         let scope = Scope::of(&client.socket);
         scope.around(Box::pin(async move {
             client.socket.note_request();
+            // Over TLS a browser speaks HTTP/2, and adds its certificate for any page. A page cannot set this type.
+            let content_type = request.headers().get(header::CONTENT_TYPE);
+            if !content_type.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+                let mut response =
+                    Status::invalid_argument("content-type must be application/grpc").into_http();
+                *response.status_mut() = http::StatusCode::UNSUPPORTED_MEDIA_TYPE;
+                return Ok(response);
+            }
             let account = client.socket.account().clone();
             let authorization = request.headers_mut().remove(header::AUTHORIZATION);
             let admitted = if request.uri().path().starts_with("/grpc.") {
                 account.try_reserve(Use::Work, LOGIN_BYTES_MAX).map(Some)
             } else {
                 let uri = request.uri().clone();
+                let logins = client.logins.of_request(request.headers());
                 let caller = client
-                    .login(uri.path(), authorization.as_ref().map(HeaderValue::as_bytes))
+                    .login(
+                        logins,
+                        uri.path(),
+                        authorization.as_ref().map(HeaderValue::as_bytes),
+                    )
                     .await;
                 caller
                     .map(|caller| request.extensions_mut().insert(caller))

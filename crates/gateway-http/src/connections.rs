@@ -13,6 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
+use quorate_node::access::Credentials;
 use quorate_node::connection::{LoggedIn, Logins};
 use quorate_node::listener::{Listener, Opening, Task};
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
@@ -20,6 +21,8 @@ use quorate_node::panics::Scope;
 use quorate_node::socket::{Buffered, ChargedBody, Control, LOGIN_WITHIN, Socket};
 use quorate_node::{Broker, BrokerError};
 use tower::ServiceExt as _;
+
+use crate::browsers::{Guard, UnknownHost};
 
 /// How long a client may take for the head of a request, including the idle time before it.
 const HEAD_WITHIN: Duration = Duration::from_secs(30);
@@ -43,12 +46,21 @@ const OPENING: Opening = Opening {
     needs_tls: b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nthis port needs TLS; use https://\n",
 };
 
-/// The other end of a connection. Handlers get it as an extension of the request.
+/// The sender of a request. Handlers get it as an extension of the request.
 pub struct Client {
-    /// The logins of its requests.
-    pub logins: Logins,
+    /// The logins that count for its request.
+    pub logins: Arc<Logins>,
     /// Its socket.
     pub socket: Arc<Control>,
+    unknown_host: UnknownHost,
+}
+
+/// What the requests of a socket share.
+struct Served {
+    logins: Arc<Logins>,
+    socket: Arc<Control>,
+    router: Router,
+    guard: Arc<Guard>,
 }
 
 /// The memory of a request, as its extension. It counts until the handler has responded.
@@ -81,6 +93,18 @@ impl Client {
     pub async fn login(&self, headers: &HeaderMap) -> Result<Arc<LoggedIn>, BrokerError> {
         self.logins.login(authorization(headers)).await
     }
+
+    /// A login with credentials that come after the head of the request, as in a WebSocket's message.
+    ///
+    /// # Errors
+    ///
+    /// As [`login`](Self::login).
+    pub async fn login_later(&self, credentials: &Credentials) -> Result<Broker, BrokerError> {
+        self.unknown_host
+            .check(credentials)
+            .map_err(BrokerError::AccessRefused)?;
+        self.logins.anonymous().login(credentials).await
+    }
 }
 
 /// The value of the `Authorization` header.
@@ -91,7 +115,14 @@ pub fn authorization(headers: &HeaderMap) -> Option<&[u8]> {
 
 /// Serves a router until `shutdown` resolves and the in-flight requests finish.
 #[inline(never)]
-pub fn serve_router(listener: Listener, broker: Broker, router: Router, shutdown: Task) -> Task {
+pub fn serve_router(
+    listener: Listener,
+    broker: Broker,
+    router: Router,
+    guard: Guard,
+    shutdown: Task,
+) -> Task {
+    let guard = Arc::new(guard);
     let shutdown = shutdown.shared();
     let stop = Box::pin(shutdown.clone());
     let serve = move |broker, socket| -> Task {
@@ -99,6 +130,7 @@ pub fn serve_router(listener: Listener, broker: Broker, router: Router, shutdown
             broker,
             socket,
             router.clone(),
+            guard.clone(),
             Box::pin(shutdown.clone()),
         ))
     };
@@ -115,15 +147,17 @@ pub async fn upgraded(upgrade: OnUpgrade) -> Option<Buffered> {
     Some(socket)
 }
 
-async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: Task) {
+async fn serve_socket(broker: Broker, socket: Socket, router: Router, guard: Arc<Guard>, shutdown: Task) {
     let control = socket.control().clone();
     control.set_multiplexed(true);
-    let client = Arc::new(Client {
-        logins: Logins::new(broker),
+    let logins = Arc::new(Logins::new(broker));
+    let served = Arc::new(Served {
+        logins: logins.clone(),
         socket: control.clone(),
+        router,
+        guard,
     });
-    let revoked = client.clone();
-    let service = hyper::service::service_fn(move |request| respond(client.clone(), router.clone(), request));
+    let service = hyper::service::service_fn(move |request| respond(served.clone(), request));
     // A socket without a login is not read beyond its allowance, so a longer head would get no response.
     let head_bytes_max = match control.account().needs_login() {
         true => ALLOWANCE_BYTES,
@@ -145,7 +179,7 @@ async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: 
         std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
     let without_login = async {
         tokio::time::sleep(LOGIN_WITHIN - LAST_REQUEST_BEFORE).await;
-        while !control.account().needs_login() && revoked.logins.remove_revoked().is_empty() {
+        while !control.account().needs_login() && logins.remove_revoked().is_empty() {
             tokio::time::sleep(LAST_REQUEST_BEFORE).await;
         }
     };
@@ -160,18 +194,27 @@ async fn serve_socket(broker: Broker, socket: Socket, router: Router, shutdown: 
 }
 
 async fn respond(
-    client: Arc<Client>,
-    router: Router,
+    served: Arc<Served>,
     mut request: Request<Incoming>,
 ) -> Result<axum::response::Response<ChargedBody<Body>>, Infallible> {
     // The head is parsed, and whoever reads the body charges it.
-    client.socket.note_request();
-    client.socket.consume_input();
-    let account = client.socket.account().clone();
+    served.socket.note_request();
+    served.socket.consume_input();
+    let account = served.socket.account().clone();
     account.wait_for_space(Use::Output, ALLOWANCE_BYTES / 2).await;
-    let memory = RequestMemory::default();
-    request.extensions_mut().insert(client);
-    request.extensions_mut().insert(memory.clone());
-    let response = router.oneshot(request).await?;
+    let logins = served.logins.of_request(request.headers()).clone();
+    let response = match served.guard.admit(&request, &logins) {
+        Ok((unknown_host, headers)) => {
+            let memory = RequestMemory::default();
+            request.extensions_mut().insert(Arc::new(Client {
+                logins,
+                socket: served.socket.clone(),
+                unknown_host,
+            }));
+            request.extensions_mut().insert(memory.clone());
+            headers.add_to(served.router.clone().oneshot(request).await?)
+        }
+        Err(response) => *response,
+    };
     Ok(response.map(|body| ChargedBody::new(body, account, None)))
 }

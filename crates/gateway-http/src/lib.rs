@@ -1,4 +1,5 @@
-//! A node's HTTP endpoints for health, readiness and metrics.
+//! A node's HTTP endpoints for health, readiness and metrics, and what all HTTP ports share: their connections, and the
+//! [`Guard`] against foreign web pages.
 //!
 //! | path | response |
 //! | --- | --- |
@@ -23,15 +24,22 @@ use quorate_node::listener::{Listener, Task};
 use quorate_node::types::Role;
 use quorate_node::{Broker, Class};
 
+mod browsers;
 mod connections;
 mod exposition;
 mod rabbitmq;
+mod sites;
 mod unread;
 
+pub use browsers::{Content, Guard};
 pub use connections::{Client, RequestMemory, authorization, serve_router, upgraded};
+pub use sites::Sites;
 
 use self::rabbitmq::Endpoint;
 use self::unread::UnreadPages;
+
+const LIVE_PATH: &str = "/healthz";
+const READY_PATH: &str = "/readyz";
 
 /// How the metrics under RabbitMQ's names are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,16 +61,32 @@ struct Metrics {
 
 /// Answers on the health port until `shutdown` resolves.
 #[inline(never)]
-pub fn serve(listener: Listener, broker: Broker, rabbitmq: Option<RabbitmqMetrics>, shutdown: Task) -> Task {
+pub fn serve(
+    listener: Listener,
+    sites: Sites,
+    broker: Broker,
+    rabbitmq: Option<RabbitmqMetrics>,
+    shutdown: Task,
+) -> Task {
     let service = health(broker.clone()).merge(metrics(&broker, true, rabbitmq));
-    serve_router(listener, broker, service, shutdown)
+    let content = Content::Metrics { is_open: false };
+    serve_router(listener, broker, service, Guard { sites, content }, shutdown)
 }
 
 /// Serves only the metrics under RabbitMQ's names until `shutdown` resolves.
 #[inline(never)]
-pub fn serve_rabbitmq(listener: Listener, broker: Broker, rabbitmq: RabbitmqMetrics, shutdown: Task) -> Task {
+pub fn serve_rabbitmq(
+    listener: Listener,
+    sites: Sites,
+    broker: Broker,
+    rabbitmq: RabbitmqMetrics,
+    shutdown: Task,
+) -> Task {
     let service = metrics(&broker, false, Some(rabbitmq));
-    serve_router(listener, broker, service, shutdown)
+    let content = Content::Metrics {
+        is_open: rabbitmq.is_open,
+    };
+    serve_router(listener, broker, service, Guard { sites, content }, shutdown)
 }
 
 /// `/healthz` and `/readyz`.
@@ -84,8 +108,8 @@ impl Vitals for Broker {
 
 fn router(node: Arc<dyn Vitals>) -> Router {
     Router::new()
-        .route("/healthz", get(|| async { "ok\n" }))
-        .route("/readyz", get(ready))
+        .route(LIVE_PATH, get(|| async { "ok\n" }))
+        .route(READY_PATH, get(ready))
         .with_state(node)
 }
 
@@ -104,7 +128,7 @@ fn metrics(broker: &Broker, has_own_names: bool, rabbitmq: Option<RabbitmqMetric
                   RawQuery(query): RawQuery,
                   headers: HeaderMap| async move {
                 if metrics.needs_login
-                    && let Some(refusal) = refusal(&metrics.broker, &client, &headers).await
+                    && let Some(refusal) = refusal(&client, &headers).await
                 {
                     return refusal;
                 }
@@ -141,9 +165,9 @@ fn metrics(broker: &Broker, has_own_names: bool, rabbitmq: Option<RabbitmqMetric
 }
 
 /// The response to a caller who may not read metrics.
-async fn refusal(broker: &Broker, client: &Client, headers: &HeaderMap) -> Option<Response> {
+async fn refusal(client: &Client, headers: &HeaderMap) -> Option<Response> {
     // Until authentication is enabled, the page is open even to a scraper that sends credentials for a proxy.
-    broker.require_role(Role::Monitor).err()?;
+    client.logins.anonymous().require_role(Role::Monitor).err()?;
     let login = client.login(headers).await;
     let error = login
         .and_then(|login| login.broker.require_role(Role::Monitor))

@@ -54,10 +54,20 @@ export function isUnknown(error) {
   return error instanceof ApiError && error.mayHaveApplied;
 }
 
+/**
+ * Over plain HTTP and behind a proxy, only the header shows the node that its own page asks.
+ * @template T
+ * @param {string} name A document below `/dashboard`, which needs no login.
+ * @returns {Promise<T>}
+ */
+export async function load(name) {
+  return (await fetch(`dashboard/${name}`, { headers: { "X-Requested-With": "dashboard" } })).json();
+}
+
 /** @returns {Promise<void>} */
 export async function loadNodes() {
   /** @type {string[]} */
-  const origins = await (await fetch("dashboard/nodes.json")).json();
+  const origins = await load("nodes.json");
   nodes.push(...origins.filter((origin) => origin !== location.origin).map((origin) => `${origin}/`));
 }
 

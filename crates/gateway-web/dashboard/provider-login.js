@@ -2,7 +2,7 @@
 //
 // The browser talks to the provider itself. The node only verifies the access token, as it does for any client.
 
-import { logInWithToken } from "./api.js";
+import { load, logInWithToken } from "./api.js";
 
 /**
  * @typedef {object} Provider
@@ -25,7 +25,9 @@ export const providers = [];
  * @returns {Promise<string | false>} Why that sign-in failed.
  */
 export async function loadProviders() {
-  providers.push(...(await (await fetch("dashboard/providers.json")).json()));
+  /** @type {Provider[]} */
+  const loaded = await load("providers.json");
+  providers.push(...loaded);
   const [answer, pending] = [new URLSearchParams(location.search), sessionStorage.getItem(PENDING)];
   if (!answer.has("state")) return false;
   sessionStorage.removeItem(PENDING);

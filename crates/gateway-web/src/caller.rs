@@ -19,6 +19,7 @@ use tokio::time::Instant;
 
 use crate::Web;
 use crate::input::{bearer, vhost_of};
+use crate::management::tags;
 use crate::problem::{Problem, Result};
 
 /// How long a call waits for a leader.
@@ -146,7 +147,17 @@ impl Visitor {
     }
 
     pub(crate) async fn logged_in(&self) -> Result<Arc<LoggedIn>> {
-        Ok(self.peer.logins.login(self.authorization.as_deref()).await?)
+        let login = self.peer.logins.login(self.authorization.as_deref()).await?;
+        self.check_tags(&login.broker)?;
+        Ok(login)
+    }
+
+    /// Refuses a user whom RabbitMQ would not admit to this port, if the node stands in for it.
+    pub(crate) fn check_tags(&self, broker: &Broker) -> Result<()> {
+        match self.web.checks_tags {
+            true => tags::check_login(broker),
+            false => Ok(()),
+        }
     }
 
     /// This node's handle for the caller, for reads that any node serves.
@@ -166,6 +177,7 @@ impl Visitor {
             .logins
             .login_to_settle(self.authorization.as_deref())
             .await?;
+        self.check_tags(&login.broker)?;
         self.enter_as(&login).await
     }
 

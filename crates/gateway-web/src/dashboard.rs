@@ -83,7 +83,7 @@ enum TypedKind {
 }
 
 pub(crate) fn router() -> Router<Arc<Web>> {
-    let nodes = get(async |State(web): State<Arc<Web>>| Json(web.sites.nodes.clone()));
+    let nodes = get(async |State(web): State<Arc<Web>>| Json(web.nodes.clone()));
     let providers = get(async |State(web): State<Arc<Web>>| Json(web.broker.provider_logins()));
     FILES.iter().fold(
         Router::new()
@@ -111,6 +111,12 @@ pub(crate) fn router() -> Router<Arc<Web>> {
     )
 }
 
+/// Whether the path is that of the page, or of one of its static files.
+pub(crate) fn is_file(path: &str) -> bool {
+    let name = path.strip_prefix("/dashboard/");
+    path == "/" || FILES.iter().any(|(file, _)| Some(*file) == name)
+}
+
 /// The page may also call the other nodes, and the providers that it signs in through.
 fn policy(web: &Web) -> String {
     let logins = web.broker.provider_logins().into_iter();
@@ -122,7 +128,7 @@ fn policy(web: &Web) -> String {
         };
         Some(format!("https://{}", called.parse::<Uri>().ok()?.authority()?))
     });
-    let origins = Vec::from_iter(web.sites.nodes.iter().cloned().chain(providers));
+    let origins = Vec::from_iter(web.nodes.iter().cloned().chain(providers));
     format!("{POLICY} {}", origins.join(" "))
 }
 

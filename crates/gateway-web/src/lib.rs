@@ -6,11 +6,11 @@
 //!
 //! | file | what it is |
 //! | --- | --- |
-//! | `browsers` | which web pages may call: `Origin`, `Host`, CORS |
 //! | `caller` | the login and the vhost of a request, and the handle or client that acts for them |
 //! | `first_step` | the role, size, depth, memory and audit line of an administrative request |
 //! | `contract` | the layer that refuses input which the OpenAPI document does not declare |
 //! | `input` | queries and JSON bodies |
+//! | `sent_path` | refuses a path that a proxy has changed |
 //! | `trace_context` | copies `traceparent` into published messages |
 //! | `page` | keeps one page of a list |
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
@@ -25,7 +25,6 @@
 #![recursion_limit = "256"]
 
 mod api;
-mod browsers;
 mod caller;
 mod contract;
 mod dashboard;
@@ -35,6 +34,7 @@ mod input;
 mod management;
 mod page;
 mod problem;
+mod sent_path;
 mod socket;
 mod trace_context;
 
@@ -42,29 +42,43 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::middleware;
-use quorate_node::Broker;
+use axum::response::IntoResponse as _;
+use quorate_gateway_http::{Content, Guard, Sites};
 use quorate_node::listener::{Listener, Task};
+use quorate_node::{Broker, Reason};
 use tokio::sync::watch;
 
-pub use self::browsers::Sites;
+use self::problem::Problem;
 
 /// A client that does not take a message within this time is dropped.
 const SEND_WITHIN: Duration = Duration::from_secs(60);
 
+/// The settings of a listener.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The origins and host names that browsers may use.
+    pub sites: Sites,
+    /// Whether a user needs the tags that RabbitMQ's management port requires.
+    pub checks_tags: bool,
+}
+
 /// What all requests share.
 struct Web {
     broker: Broker,
-    sites: Sites,
+    /// The origins of all nodes. The dashboard of each may call the others.
+    nodes: Vec<String>,
+    checks_tags: bool,
     clients: caller::Clients,
     is_stopping: watch::Sender<bool>,
 }
 
 /// Serves clients until `shutdown` resolves and their requests are answered.
 #[inline(never)]
-pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -> Task {
+pub fn serve(listener: Listener, config: Config, broker: Broker, shutdown: Task) -> Task {
     let web = Arc::new(Web {
         broker,
-        sites,
+        nodes: config.sites.nodes().to_vec(),
+        checks_tags: config.checks_tags,
         clients: caller::Clients::default(),
         is_stopping: watch::Sender::new(false),
     });
@@ -73,8 +87,15 @@ pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -
         .merge(dashboard::router())
         .merge(quorate_gateway_http::health(web.broker.clone()).with_state(()))
         .layer(middleware::map_response(problem::describe))
-        .layer(middleware::from_fn_with_state(web.clone(), browsers::guard))
+        .layer(middleware::map_request(sent_path::check))
         .with_state(web.clone());
+    let guard = Guard {
+        sites: config.sites,
+        content: Content::Api {
+            is_file: dashboard::is_file,
+            refuse: |problem| Problem::new(Reason::AccessRefused, problem).into_response(),
+        },
+    };
     Box::pin(async move {
         let stop = async {
             shutdown.await;
@@ -85,6 +106,7 @@ pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -
             listener,
             web.broker.clone(),
             router,
+            guard,
             Box::pin(web.stopping()),
         );
         tokio::select! {

@@ -72,7 +72,7 @@ struct Pushed {
 pub(crate) async fn open(visitor: Visitor, upgrade: Upgrade) -> Result<axum::response::Response> {
     // A page cannot set headers on a WebSocket, so it may log in with its first message.
     let logs_in_later = matches!(visitor.credentials(), Credentials::None)
-        && visitor.web.broker.require_role(Role::User).is_err();
+        && !visitor.peer.logins.anonymous().has_role(Role::User);
     let login = if logs_in_later {
         None
     } else {
@@ -267,7 +267,8 @@ impl Connection {
             (None, None, Some(token)) => Credentials::Token(Secret(token.into())),
             _ => return Err(Problem::invalid("give a user and a password, or a token")),
         };
-        let broker = self.visitor.peer.logins.anonymous().login(&credentials).await?;
+        let broker = self.visitor.peer.login_later(&credentials).await?;
+        self.visitor.check_tags(&broker)?;
         self.set_login(Arc::new(broker.into())).await
     }
 

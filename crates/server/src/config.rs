@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_gateway_grpc::ClientAliases;
-use quorate_gateway_http::RabbitmqMetrics;
-use quorate_gateway_web::Sites;
+use quorate_gateway_http::{RabbitmqMetrics, Sites};
 use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
 use quorate_node::config::{Exposure, Logins};
 use quorate_node::listener::{PeerTransport, Proxies};
 use quorate_node::tls::{ClusterSecrets, Port, Tls, TlsSettings, Usage};
-use quorate_node::types::{MachineVersion, Millis, QueueType, SPAN_MAX, Secret, UserName};
+use quorate_node::types::{IssuerSettings, MachineVersion, Millis, QueueType, SPAN_MAX, Secret, UserName};
 use quorate_tls::ClusterSecret;
 use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address, items, text};
 use serde::Deserialize as _;
@@ -138,7 +137,7 @@ pub(crate) struct Config {
     /// None if the metrics under RabbitMQ's names have no plain listener. Their port is None unless a setting names it.
     pub(crate) rabbitmq_metrics_port: Option<Option<u16>>,
     pub(crate) rabbitmq_metrics: RabbitmqMetrics,
-    pub(crate) web_sites: Sites,
+    pub(crate) web: quorate_gateway_web::Config,
     pub(crate) proxies: Proxies,
     tls_settings: Option<TlsSettings>,
     /// Set by [`load_keys`](Self::load_keys), like `secrets`.
@@ -155,7 +154,7 @@ pub(crate) struct Config {
     /// RabbitMQ's configuration makes this the default queue type. None = classic.
     pub(crate) default_queue_type: Option<QueueType>,
     /// From RabbitMQ's configuration.
-    pub(crate) issuer: crate::rabbitmq::ConfiguredIssuer,
+    pub(crate) issuer: Option<Box<IssuerSettings>>,
     pub(crate) definitions: Definitions,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) threads: NonZeroU8,
@@ -360,7 +359,8 @@ impl Config {
                 _ => Exposure::Loopback,
             },
             admits_guest: is_rabbitmq && node.requires_login,
-            ..Logins::default()
+            loopback_users: translated.loopback_users,
+            limits_administrators: is_rabbitmq,
         };
         let adds_admin = first_user.is_some() && first_user::is_first_start(&node.data_dir);
         let closes_unasked = node.logins.exposure == Exposure::Closed
@@ -370,6 +370,7 @@ impl Config {
         let mut definitions =
             Definitions::read(settings.definitions.as_deref().unwrap_or_default()).map_err(Fatal::usage)?;
         definitions.is_always_imported = translated.always_imports;
+        definitions.needs_all_access = is_rabbitmq;
         let offered = known(settings.amqp_heartbeat, "amqp-heartbeat")?.0;
         let Some(heartbeat_seconds) = offered
             .as_secs()
@@ -382,10 +383,12 @@ impl Config {
         let consumer_timeout = known(settings.amqp_consumer_timeout, "amqp-consumer-timeout")?.0;
         let consumer_timeout =
             Millis(consumer_timeout.as_millis().try_into().unwrap_or(u64::MAX)).min(SPAN_MAX);
+        // RabbitMQ has no such port, so it is shared only on request, and never as a way around a restriction.
+        let shares_grpc = settings.advertise_client.is_some() && !translated.restricts_access;
         Ok(Self {
             warnings: [translated.warnings, sizes_without_unit(&settings)].concat(),
             bind,
-            client_listen: match translated.restricts_access && bind.is_unspecified() {
+            client_listen: match is_rabbitmq && !bind.is_loopback() && !shares_grpc {
                 true => (Ipv4Addr::LOCALHOST, client_port).into(),
                 false => (bind, client_port).into(),
             },
@@ -401,20 +404,24 @@ impl Config {
             amqp: quorate_gateway_amqp::Config {
                 heartbeat_seconds,
                 consumer_timeout,
+                sasl: translated.sasl,
             },
             rabbitmq_metrics_port: Some(settings.rabbitmq_metrics_port)
                 .filter(|port| port.is_some() || (is_rabbitmq && !translated.lacks_metrics_port)),
             rabbitmq_metrics: RabbitmqMetrics {
                 is_per_object: settings.rabbitmq_metrics_per_object == Some(true),
-                is_open: is_rabbitmq,
+                is_open: is_rabbitmq && !translated.metrics_need_login,
             },
-            web_sites: Sites::new(
-                settings.web_origin.iter().flatten(),
-                settings.web_host.iter().flatten().chain(&settings.advertise_host),
-            )
-            .or_else(|problem| refuse("web-origin", &problem))?
-            .with_nodes(settings.web_nodes.iter().flatten())
-            .or_else(|problem| refuse("web-nodes", &problem))?,
+            web: quorate_gateway_web::Config {
+                sites: Sites::new(
+                    settings.web_origin.iter().flatten(),
+                    settings.web_host.iter().flatten().chain(&settings.advertise_host),
+                )
+                .or_else(|problem| refuse("web-origin", &problem))?
+                .with_nodes(settings.web_nodes.iter().flatten())
+                .or_else(|problem| refuse("web-nodes", &problem))?,
+                checks_tags: is_rabbitmq,
+            },
             proxies: Proxies::new(settings.proxy_protocol_from.as_deref().unwrap_or_default())
                 .or_else(|problem| refuse("proxy-protocol-from", problem))?,
             tls_settings: tls_settings(&settings, peer_host)?,

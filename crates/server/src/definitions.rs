@@ -18,6 +18,8 @@ use crate::first_user::{record, retry, wait_if};
 use crate::{marker, text_file};
 
 const HASH_FILE: &str = "DEFINITIONS_IMPORTED";
+/// The kinds of definitions that decide who may do what.
+const ACCESS_KINDS: [&str; 3] = ["users", "permissions", "topic_permissions"];
 
 /// The files, in the order of their import.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +29,8 @@ pub(crate) struct Definitions {
     pub(crate) users: Vec<String>,
     /// They are imported even if they have not changed.
     pub(crate) is_always_imported: bool,
+    /// A skipped user or permission is an error at every start, because the former one would stay in force.
+    pub(crate) needs_all_access: bool,
 }
 
 #[derive(Deserialize)]
@@ -124,8 +128,10 @@ impl Definitions {
         }
         for (path, text) in &self.files {
             let report = import_file(broker, path, &text.0, false).await?;
+            let lacks_access = (report.counts.iter())
+                .any(|counts| counts.skipped > 0 && ACCESS_KINDS.contains(&counts.kind));
             match check_complete(path, &report) {
-                Err(skipped) if is_strict => return Err(skipped),
+                Err(skipped) if is_strict || (self.needs_all_access && lacks_access) => return Err(skipped),
                 Err(skipped) => error!("{skipped}"),
                 Ok(()) => {
                     info!(file = %path.display(), "definitions imported");

@@ -20,7 +20,6 @@ use tokio::task::JoinHandle;
 
 use crate::config::Config;
 use crate::exit::Fatal;
-use crate::rabbitmq::ConfiguredIssuer;
 use crate::{marker, output};
 
 /// Testcontainers waits for the first three words, which RabbitMQ logs.
@@ -132,25 +131,22 @@ async fn set_issuer(config: &Config, operator: &Broker) -> Result<(), Fatal> {
         |request: IssuerRequest| retry(move || operator.change_issuer(None, name.clone(), request.clone()));
     match &config.issuer {
         // The start would wait for ever for a version that this node holds back.
-        ConfiguredIssuer::Present(_) if config.node.machine_version_max < MachineVersion::V5 => {
+        Some(_) if config.node.machine_version_max < MachineVersion::V5 => {
             let problem = "needs machine version 5; remove --machine-version-max";
-            if is_first_start(config.data()) {
-                return Err(invalid("auth_oauth2", problem));
-            }
-            tracing::warn!("not honoured: auth_oauth2 {problem}");
+            return Err(invalid("auth_oauth2", problem));
         }
-        ConfiguredIssuer::Present(settings) => {
+        Some(settings) => {
             marker::store(marker, String::new()).await?;
             let set = change(IssuerRequest::Configure(settings.clone())).await;
             set.map_err(|error| invalid("auth_oauth2", error))?;
         }
-        ConfiguredIssuer::Absent if marker.exists() => {
+        None if marker.exists() => {
             let removed = unless(Reason::InvalidArgument, change(IssuerRequest::Remove).await);
             removed.map_err(|error| invalid("auth_oauth2", error))?;
             // If it stays, the next start repeats this.
             drop(tokio::fs::remove_file(marker).await);
         }
-        ConfiguredIssuer::Absent | ConfiguredIssuer::Unusable => {}
+        None => {}
     }
     Ok(())
 }

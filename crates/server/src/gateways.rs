@@ -114,8 +114,8 @@ impl Listeners {
                 client,
                 others,
                 settings: GatewaySettings {
-                    amqp: config.amqp,
-                    web_sites: config.web_sites.clone(),
+                    amqp: config.amqp.clone(),
+                    web: config.web.clone(),
                     rabbitmq_metrics: config.rabbitmq_metrics,
                 },
                 client_aliases: config.client_aliases.clone(),
@@ -151,15 +151,23 @@ impl Listeners {
         self.http.announce(broker.sockets(), "health");
         let (stop_pages, pages_stopped) = watch::channel(false);
         let stop = || Box::pin(told(pages_stopped.clone()));
+        let sites = &self.for_clients.settings.web.sites;
         let (on_health_port, on_own_port) = match self.rabbitmq_metrics {
             Some((Some(listener), metrics)) => {
                 listener.announce(broker.sockets(), Protocol::RabbitmqMetrics.row().name);
-                let served = quorate_gateway_http::serve_rabbitmq(listener, broker.clone(), metrics, stop());
+                let served = quorate_gateway_http::serve_rabbitmq(
+                    listener,
+                    sites.clone(),
+                    broker.clone(),
+                    metrics,
+                    stop(),
+                );
                 (None, Some(served))
             }
             shared => (shared.map(|(_, metrics)| metrics), None),
         };
-        let http = quorate_gateway_http::serve(self.http, broker.clone(), on_health_port, stop());
+        let http =
+            quorate_gateway_http::serve(self.http, sites.clone(), broker.clone(), on_health_port, stop());
         let mut pages = JoinSet::new();
         for served in on_own_port.into_iter().chain([http]) {
             pages.spawn(async {

@@ -1,7 +1,6 @@
 //! The table of the optional listeners. A new protocol needs a row here, and its port in [`Settings`].
 
 use quorate_gateway_http::RabbitmqMetrics;
-use quorate_gateway_web::Sites;
 use quorate_gateway_zmq::Peers;
 use quorate_node::Broker;
 use quorate_node::listener::{Listener, Task};
@@ -43,7 +42,7 @@ pub(crate) struct Row {
 /// What gateways take from the configuration.
 pub(crate) struct GatewaySettings {
     pub(crate) amqp: quorate_gateway_amqp::Config,
-    pub(crate) web_sites: Sites,
+    pub(crate) web: quorate_gateway_web::Config,
     pub(crate) rabbitmq_metrics: RabbitmqMetrics,
 }
 
@@ -59,7 +58,9 @@ pub(crate) static PROTOCOLS: [Row; 8] = [
         is_for_clients: true,
         ports: |it| [it.amqp_port, it.extra_amqp_port],
         dev: Some((DEV_AMQP_OFFSET, "amqp://")),
-        serve: |listener, it, broker, stop| quorate_gateway_amqp::serve(listener, it.amqp, broker, stop),
+        serve: |listener, it, broker, stop| {
+            quorate_gateway_amqp::serve(listener, it.amqp.clone(), broker, stop)
+        },
     },
     Row {
         protocol: Protocol::Web,
@@ -119,7 +120,13 @@ pub(crate) static PROTOCOLS: [Row; 8] = [
         ports: |_| [None; 2],
         dev: None,
         serve: |listener, it, broker, stop| {
-            quorate_gateway_http::serve_rabbitmq(listener, broker, it.rabbitmq_metrics, stop)
+            quorate_gateway_http::serve_rabbitmq(
+                listener,
+                it.web.sites.clone(),
+                broker,
+                it.rabbitmq_metrics,
+                stop,
+            )
         },
     },
     Row {
@@ -148,5 +155,5 @@ impl Row {
 }
 
 fn serve_web(listener: Listener, settings: &GatewaySettings, broker: Broker, stop: Task) -> Task {
-    quorate_gateway_web::serve(listener, settings.web_sites.clone(), broker, stop)
+    quorate_gateway_web::serve(listener, settings.web.clone(), broker, stop)
 }

@@ -32,6 +32,7 @@ use crate::world::PEOPLE;
 const AMQP: quorate_gateway_amqp::Config = quorate_gateway_amqp::Config {
     heartbeat_seconds: 60,
     consumer_timeout: Millis(0),
+    sasl: quorate_gateway_amqp::Sasl::DEFAULT,
 };
 
 /// The result of a call that is in flight.

@@ -8,7 +8,6 @@ use futures_util::{SinkExt as _, StreamExt as _, TryStreamExt as _};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorate_test_cluster::Cluster;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
@@ -144,79 +143,6 @@ async fn a_redrive_reports_its_progress_when_the_node_shuts_down() -> Result<()>
         "{done}"
     );
     assert_eq!(done["stopped"]["retryable"], true, "{done}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_page_of_another_origin_gets_nothing() -> Result<()> {
-    let nodes = Nodes::of(
-        Cluster::builder(1).setting("web-origin", "https://app.example"),
-        1,
-    )
-    .await?;
-    for (request, status) in [
-        ("POST /topics/a\nOrigin: http://localhost", 201),
-        ("POST /topics/a\nOrigin: https://app.example", 201),
-        ("OPTIONS /topics/a\nOrigin: https://app.example", 204),
-        ("POST /topics/a\nOrigin: https://other.example", 403),
-        ("POST /topics/a\nOrigin: null", 403),
-        ("OPTIONS /topics/a\nOrigin: https://other.example", 403),
-        ("GET /api/v1/ws\nOrigin: https://other.example", 403),
-        ("GET /api/v1/queues\nHost: other.example", 403),
-        (
-            "GET /api/v1/queues/a/events\nUser-Agent: Mozilla/5.0\nAccept: text/event-stream",
-            403,
-        ),
-    ] {
-        let response = nodes.http(0, request, "").await?;
-        assert_eq!(
-            (response.status, response.head.contains("allow-origin")),
-            (status, status != 403),
-            "{request}"
-        );
-    }
-    // A proxy has replaced `Host`.
-    for (method, origin, header, status) in [
-        ("GET", "mq:8080", "Sec-Fetch-Site: same-origin", 200),
-        ("GET", "mq:8080", "X-Requested-With: dashboard", 200),
-        ("GET", "mq:8080", "X-Forwarded-Host: mq:8080", 403),
-        (
-            "GET",
-            "mq:8080",
-            "X-Requested-With: dashboard\nSec-Fetch-Site: same-site",
-            403,
-        ),
-        (
-            "OPTIONS",
-            "mq:8080",
-            "Access-Control-Request-Headers: x-requested-with",
-            403,
-        ),
-        ("GET", "other.example", "Sec-Fetch-Site: same-origin", 403),
-        ("GET", "other.example", "X-Requested-With: dashboard", 403),
-    ] {
-        let request = format!("{method} /api/v1/queues\nOrigin: http://{origin}\n{header}");
-        let response = nodes.http(0, &request, "").await?;
-        assert_eq!(response.status, status, "{request}");
-        assert!(!response.head.contains("allow-origin"), "{request}");
-    }
-    for port in ["line", "redis"] {
-        let mut socket = nodes.connect(0, port).await?;
-        socket
-            .send("POST / HTTP/1.1\r\nHost: localhost\r\n\r\nPUBLISH a - 1\nx\n")
-            .await?;
-        assert!(
-            socket
-                .rest()
-                .await?
-                .trim_end()
-                .ends_with("this is HTTP; use the web port")
-        );
-    }
-    assert_eq!(
-        nodes.http(0, "GET /api/v1/queues/a", "").await?.json["counts"]["published"],
-        2
-    );
     Ok(())
 }
 

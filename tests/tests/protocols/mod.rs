@@ -1,6 +1,7 @@
 //! HTTP, the line protocol, Redis and ZeroMQ against real nodes. `tests/interop` runs their usual clients.
 
 mod access;
+mod browsers;
 #[cfg(target_os = "linux")]
 mod budgets;
 mod connections;

@@ -17,6 +17,8 @@ use crate::amqp::{consume, declare, next, table};
 use crate::placements::place_all;
 use crate::standalone::standalone;
 
+const AS_GUEST: &str = "Authorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n";
+
 /// What [`workload`] leaves, summed over the nodes.
 const GAUGES: [(&str, f64); 5] = [
     ("queues", 2.0),
@@ -100,21 +102,21 @@ async fn only_a_drop_in_node_serves_them_without_a_login() -> Result<()> {
             .arg(format!("--rabbitmq-metrics-port={port}"))
             .arg("--rabbitmq-metrics-per-object")
             .spawn()?;
-        let client = Client::connect([format!("127.0.0.1:{}", ports.client)]).await?;
+        let client = guest(&ports).await?;
         client.declare_queue("jobs").send().await?;
-        let (_, page) = get(port, "/metrics").await?;
+        let (_, page) = get_with(port, "/metrics", AS_GUEST).await?;
         assert!(
             page.contains("rabbitmq_queue_messages{vhost=\"/\",queue=\"jobs\"} 0\n"),
             "{page}"
         );
         assert_eq!(page.contains("quorate_info"), is_health_port);
-        assert_eq!(
-            get(ports.http, "/metrics").await?.1.contains("rabbitmq_"),
-            is_health_port
-        );
+        let (_, page) = get_with(ports.http, "/metrics", AS_GUEST).await?;
+        assert_eq!(page.contains("rabbitmq_"), is_health_port);
 
-        client.add_user("root", Some("secret"), Role::Admin).await?;
-        client.set_auth_enabled(true).await?;
+        if !is_drop_in {
+            client.add_user("root", Some("secret"), Role::Admin).await?;
+            client.set_auth_enabled(true).await?;
+        }
         for path in ["/metrics", "/metrics/per-object", "/metrics/detailed"] {
             assert_eq!(get(port, path).await?.0, status, "{path}");
         }
@@ -130,8 +132,7 @@ async fn a_drop_in_node_starts_when_the_default_port_is_taken() -> Result<()> {
     let _node = standalone(&ports, directory.path())?
         .arg("--rabbitmq-defaults")
         .spawn()?;
-    let client = Client::connect([format!("127.0.0.1:{}", ports.client)]).await?;
-    client.declare_queue("jobs").send().await?;
+    guest(&ports).await?.declare_queue("jobs").send().await?;
     let log = std::fs::read_to_string(directory.path().join("log"))?;
     assert!(log.contains("the rabbitmq_* metrics are off"), "{log}");
     Ok(())
@@ -269,9 +270,20 @@ fn values(pages: &str, series: &str) -> Vec<f64> {
         .collect()
 }
 
+async fn guest(ports: &Ports) -> Result<Client> {
+    let builder = Client::builder().endpoint(format!("127.0.0.1:{}", ports.client));
+    Ok(builder.password("guest", "guest").connect().await?)
+}
+
 async fn get(port: u16, path: &str) -> Result<(u16, String)> {
+    get_with(port, path, "").await
+}
+
+async fn get_with(port: u16, path: &str, headers: &str) -> Result<(u16, String)> {
     let mut socket = Socket(BufReader::new(TcpStream::connect(("127.0.0.1", port)).await?));
-    socket.send(format!("GET {path} HTTP/1.0\r\n\r\n")).await?;
+    socket
+        .send(format!("GET {path} HTTP/1.0\r\n{headers}\r\n"))
+        .await?;
     let answer = socket.rest().await?;
     let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
     Ok((head[9..12].parse()?, body.to_owned()))

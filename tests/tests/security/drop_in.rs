@@ -1,5 +1,7 @@
 //! A node with RabbitMQ's configuration files, its tools, and definitions that are imported at the start.
 
+mod access;
+
 use std::fs::{self, File};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -47,10 +49,10 @@ impl DropIn {
     /// Replaces the running node. Returns false if the new one refuses to start.
     async fn start(&mut self, conf: &str) -> Result<bool> {
         self.kill();
-        let listeners = format!(
-            "listeners.tcp.1 = {}\nprometheus.tcp.listener = none",
-            self.amqp_port
-        );
+        let mut listeners = format!("listeners.tcp.1 = {}", self.amqp_port);
+        if !conf.contains("prometheus.tcp.port") {
+            listeners += "\nprometheus.tcp.listener = none";
+        }
         fs::write(
             self.dir.path().join("rabbitmq.conf"),
             format!("{listeners}\n{conf}"),
@@ -130,11 +132,6 @@ async fn the_issuer_follows_the_configuration_at_every_start() -> Result<()> {
     let oauth = "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.signing_keys.main = key.pem\n";
     for (conf, takes_token, takes_password) in [
         (oauth.to_owned(), true, false),
-        (
-            format!("{oauth}auth_oauth2.resource_server_type = unknown"),
-            true,
-            false,
-        ),
         (format!("{oauth}auth_backends.2 = internal"), true, true),
         (String::new(), false, true),
     ] {
@@ -149,6 +146,11 @@ async fn the_issuer_follows_the_configuration_at_every_start() -> Result<()> {
         assert_eq!(reason(anonymous.describe_access().await)?, Reason::LoginRefused);
         node.tool(0, "rabbitmqctl list_users")?;
     }
+    assert!(
+        !node
+            .start(&format!("{oauth}auth_oauth2.resource_server_type = unknown"))
+            .await?
+    );
     Ok(())
 }
 
@@ -188,28 +190,6 @@ async fn a_password_of_guest_is_required_also_when_it_is_no_longer_configured() 
         assert_eq!(
             node.amqp("guest:generated").await?.configuration().heartbeat(),
             17
-        );
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_change_of_guest_closes_the_ports_to_anonymous_callers() -> Result<()> {
-    for change in ["delete_user guest", "change_password guest secret"] {
-        let mut node = DropIn::new()?;
-        assert!(node.start("").await?, "{}", node.log()?);
-        let anonymous = node.client(Client::builder())?;
-        node.tool(0, "rabbitmqctl change_password guest guest")?;
-        anonymous.declare_queue("open").send().await?;
-        node.tool(0, &format!("rabbitmqctl {change}"))?;
-        assert_eq!(
-            reason(anonymous.describe_queue("open").await)?,
-            Reason::LoginRefused
-        );
-        assert!(node.start("").await?, "{}", node.log()?);
-        assert_eq!(
-            reason(anonymous.describe_queue("open").await)?,
-            Reason::LoginRefused
         );
     }
     Ok(())
@@ -295,7 +275,7 @@ async fn a_listener_has_tls_and_requires_a_client_certificate_as_configured() ->
     );
     let page = answer(
         files.connect(https, None).await?,
-        b"GET /api/whoami HTTP/1.0\r\n\r\n",
+        b"GET /api/whoami HTTP/1.0\r\nAuthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\n\r\n",
     )
     .await;
     assert!(page.contains("200 OK"), "{page}");
@@ -308,10 +288,7 @@ async fn the_commands_of_an_init_script_work() -> Result<()> {
     let mut node = DropIn::new()?;
     node.tool(69, "rabbitmqctl list_users")?;
     assert!(node.start("").await?, "{}", node.log()?);
-    assert!(
-        node.tool(0, "rabbitmqctl add_user shop first")?
-            .contains("not enforced")
-    );
+    assert_eq!(node.tool(0, "rabbitmqctl add_user shop first")?, "");
     for (code, line) in [
         (70, "rabbitmqctl add_user shop other"),
         (70, "rabbitmqctl set_user_tags nobody administrator"),
@@ -367,10 +344,8 @@ async fn the_commands_of_an_init_script_work() -> Result<()> {
     ] {
         assert_eq!(node.tool(0, &format!("rabbitmqctl {line}"))?, expected);
     }
-    assert!(
-        node.tool(0, "rabbitmqctl set_permissions guest ^a ^a ^a")?
-            .contains("do not restrict")
-    );
+    assert!(node.amqp("shop:second").await.is_err());
+    node.tool(0, "rabbitmqctl set_permissions shop ^a ^a ^a")?;
     node.amqp("shop:second").await?;
     node.tool(0, "rabbitmqctl stop")?;
     node.tool(69, "rabbitmqctl list_users").map(drop)
@@ -439,6 +414,7 @@ async fn the_default_queue_type_follows_the_configuration_and_a_printed_hash_log
             hash.trim()
         ),
     )?;
+    node.tool(0, "rabbitmqctl set_permissions shop .* .* .*")?;
     node.amqp("shop:s3cret").await?;
     assert!(node.amqp("shop:other").await.is_err());
     Ok(())

@@ -8,7 +8,7 @@ use fe2o3_amqp_types::performatives::{ChannelMax, MaxFrameSize, Open};
 use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslInit, SaslMechanisms, SaslOutcome, SaslResponse};
 use quorate_node::access::{Credentials, LOGIN_BYTES_MAX, audit_oversized_login};
 use quorate_node::connection::{Connection as Handle, Handshake};
-use quorate_node::types::{GUEST, MachineVersion, Secret};
+use quorate_node::types::{MachineVersion, Secret};
 use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::amqp1::{text, to_table};
 use quorate_rabbitmq::table::json_object;
@@ -22,6 +22,7 @@ use super::frame::{self, Layer};
 use crate::connection::check;
 use crate::error::{Code, Fault, Result};
 use crate::handshake::{authenticate, connect, plain};
+use crate::sasl::{Mechanism, Sasl};
 use crate::wire::{FRAME_MAX, Wire};
 
 const SASL_HEADER: &[u8; 8] = b"AMQP\x03\x01\x00\x00";
@@ -58,15 +59,28 @@ pub(super) struct Opened {
 }
 
 /// Returns the handle of the user, and the mechanism.
-pub(super) async fn log_in(wire: &mut Wire, broker: &Broker) -> Result<(Broker, String)> {
+pub(super) async fn log_in(wire: &mut Wire, broker: &Broker, sasl: &Sasl) -> Result<(Broker, String)> {
     exchange_headers(wire, SASL_HEADER).await?;
     let certificate = broker.certificate_name();
+    let is_enabled = |mechanism: Mechanism| !sasl.disabled.contains(&mechanism);
     let has_password = wire.during(broker.certificate_user_has_password()).await?;
-    let external = CERTIFICATE_MECHANISMS
-        .into_iter()
-        .filter(|_| has_password == Some(false));
-    let mechanisms = ["PLAIN", "ANONYMOUS"].into_iter().chain(external);
-    let by_certificate = certificate.map(|name| Credentials::Certificate(name.to_owned()));
+    // Some if the certificate can log in.
+    let has_password = has_password.filter(|_| is_enabled(Mechanism::External));
+    let takes_passwords = is_enabled(Mechanism::Plain);
+    let offers_external = has_password.is_some_and(|has_password| !has_password || !takes_passwords);
+    let mut mechanisms = Vec::new();
+    if takes_passwords {
+        mechanisms.push(Mechanism::Plain.name());
+    }
+    if has_password.is_some() || is_enabled(Mechanism::Anonymous) {
+        mechanisms.push(Mechanism::Anonymous.name());
+    }
+    if offers_external {
+        mechanisms.extend(CERTIFICATE_MECHANISMS);
+    }
+    let by_certificate = certificate
+        .filter(|_| is_enabled(Mechanism::External))
+        .map(|name| Credentials::Certificate(name.to_owned()));
     send(
         wire,
         &SaslMechanisms {
@@ -75,9 +89,10 @@ pub(super) async fn log_in(wire: &mut Wire, broker: &Broker) -> Result<(Broker, 
     );
     let init: SaslInit = receive(wire).await?;
     let password = |(user, password)| Credentials::Password(user, Secret(password));
-    let credentials = match (init.mechanism.as_str(), init.initial_response) {
-        ("PLAIN", Some(response)) => plain(&response).map(password),
-        ("PLAIN", None) => {
+    let name = init.mechanism.as_str();
+    let credentials = match (sasl.enabled(name), init.initial_response) {
+        (Some(Mechanism::Plain), Some(response)) => plain(&response).map(password),
+        (Some(Mechanism::Plain), None) => {
             send(
                 wire,
                 &SaslChallenge {
@@ -86,10 +101,9 @@ pub(super) async fn log_in(wire: &mut Wire, broker: &Broker) -> Result<(Broker, 
             );
             plain(&receive::<SaslResponse>(wire).await?.response).map(password)
         }
-        ("ANONYMOUS", _) if has_password.is_some() => by_certificate,
-        // As in RabbitMQ, it stands for the default user with the default password.
-        ("ANONYMOUS", _) => Some(password((GUEST.to_owned(), GUEST.into()))),
-        (mechanism, _) if CERTIFICATE_MECHANISMS.contains(&mechanism) => by_certificate,
+        _ if name == Mechanism::Anonymous.name() && has_password.is_some() => by_certificate,
+        (Some(Mechanism::Anonymous), _) => Some(sasl.anonymous_credentials()),
+        _ if CERTIFICATE_MECHANISMS.contains(&name) => by_certificate,
         _ => None,
     };
     let logged_in = match credentials {

@@ -44,10 +44,10 @@ use crate::handshake::before;
 use crate::wire::Wire;
 
 /// Serves a client whose protocol header is in the input. Its handshake must end by the deadline.
-pub(crate) async fn serve(mut wire: Wire, broker: &Broker, config: Config, deadline: Instant) {
+pub(crate) async fn serve(mut wire: Wire, broker: &Broker, config: &Config, deadline: Instant) {
     wire.put_heartbeat = frame::put_heartbeat;
-    let Ok((broker, mechanism)) = Box::pin(before(deadline, handshake::log_in(&mut wire, broker))).await
-    else {
+    let log_in = handshake::log_in(&mut wire, broker, &config.sasl);
+    let Ok((broker, mechanism)) = Box::pin(before(deadline, log_in)).await else {
         // SASL has no other way to report an error than the outcome that was sent.
         return wire.socket.close().await;
     };

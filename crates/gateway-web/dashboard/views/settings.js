@@ -1,7 +1,7 @@
 // The settings of a queue, and the dialog that edits them.
 
 import { ask, sideEffects } from "../actions.js";
-import { request } from "../api.js";
+import { load, request } from "../api.js";
 import { h } from "../dom.js";
 import { FieldError, parseCount, parseDuration, parsePairs, parseSize, read } from "../fields.js";
 import { count, duration, exactBytes } from "../format.js";
@@ -56,7 +56,7 @@ let table = [];
 /** @returns {Promise<void>} */
 export async function loadSettings() {
   /** @type {(Row & { kind: string })[]} */
-  const rows = await (await fetch("dashboard/settings.json")).json();
+  const rows = await load("settings.json");
   table = rows.map((row) => {
     // Such as `Max length (0: unlimited)` or `Rate limit (such as 20/s; empty: unlimited)`.
     const [label, remarks = ""] = row.label.split(/ \(|\)/);

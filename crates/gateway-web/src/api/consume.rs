@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::Path;
-use axum::http::{HeaderMap, Method};
+use axum::http::Method;
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_json::{Outcome, Properties, messages as json};
@@ -158,11 +158,9 @@ async fn lease(
 async fn events(
     visitor: Visitor,
     method: Method,
-    headers: HeaderMap,
     Path(queue): Path<String>,
     Query(subscription): Query<Subscription>,
 ) -> Result<Response> {
-    visitor.web.sites.check_known_page(&headers)?;
     let login = visitor.logged_in().await?;
     let (sender, response) = event_stream::open();
     if method == Method::HEAD {

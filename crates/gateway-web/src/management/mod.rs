@@ -10,6 +10,7 @@
 //! | `answer` | responses, and RabbitMQ's status codes and error bodies |
 //! | `listing` | `columns`, sorting, filtering and paging |
 //! | `stats` | message counts and rates |
+//! | `tags` | RabbitMQ's rules on tags, for its image |
 //! | the others | the resources of their names |
 
 mod answer;
@@ -32,6 +33,7 @@ mod policies;
 mod queues;
 mod routes;
 mod stats;
+pub(crate) mod tags;
 mod users;
 mod vhosts;
 
@@ -70,8 +72,13 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
     };
     let handler: first_step::Handler<'_> = Box::new(|request| {
         Box::pin(async move {
-            let answered =
-                async { (route.handler)(&Call::new(visitor, route.parameters, request).await?).await };
+            let answered = async {
+                let call = Call::new(visitor, route.parameters, request).await?;
+                if call.visitor.web.checks_tags {
+                    tags::check_call(&call).await?;
+                }
+                (route.handler)(&call).await
+            };
             answered.await.unwrap_or_else(error)
         })
     });

@@ -24,6 +24,15 @@ use crate::services::relay::{RelayedClient, is_relayed};
 use crate::services::session::Session;
 
 impl Broker {
+    /// Checks that the caller may open a connection to the vhost.
+    ///
+    /// # Errors
+    ///
+    /// If it may not, or its login does not hold.
+    pub fn check_connection(&self, vhost: &VhostName) -> Result<(), BrokerError> {
+        self.rights()?.connection(vhost)
+    }
+
     /// This node's address for [`open_relay`](Self::open_relay).
     #[must_use]
     pub fn relay_address(&self) -> String {
@@ -102,7 +111,7 @@ impl Broker {
             self.root().check_version()?;
         }
         self.check_vhost(&vhost).await?;
-        self.rights()?.connection(&vhost)?;
+        self.check_connection(&vhost)?;
         let requester = self.requester.for_connection(session);
         let login = requester.login().without_expiry();
         let registration = self.services.registry.register(&login, vhost, name)?;

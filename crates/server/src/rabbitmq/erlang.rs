@@ -106,7 +106,13 @@ pub(super) fn add_arguments(
     let is_flag = |word: &str| word.starts_with(['-', '+']) && word[1..].starts_with(char::is_alphabetic);
     while let Some(flag) = words.next() {
         let values = Vec::from_iter(std::iter::from_fn(|| words.next_if(|word| !is_flag(word)))).join(" ");
-        let Some(application) = flag.strip_prefix('-').filter(|name| name.starts_with("rabbit")) else {
+        if matches!(flag, "-config" | "-args_file" | "-conf") {
+            return Err(format!(
+                "{flag} ({source}) names a file that is not read, and may restrict access; name it in RABBITMQ_CONFIG_FILE instead"
+            ));
+        }
+        let is_read = |application: &&str| application.starts_with("rabbit") || *application == "ssl";
+        let Some(application) = flag.strip_prefix('-').filter(is_read) else {
             warnings.push(format!("{} ({source}) is ignored", flag.escape_debug()));
             continue;
         };

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::keys::Key;
-use super::{Translation, Variables};
+use super::{Translation, Variables, tls};
 
 /// The plugins whose function is built in.
 pub(super) const BUILT_IN_PLUGINS: [&str; 7] = [
@@ -23,17 +23,18 @@ const OTHER_VOLUME: &str =
     "messages would be stored outside that directory; set QUORATE_DATA to a directory in it";
 const NO_REVOCATION: &str = "client certificates are checked against the CA only";
 
-impl Translation<'_> {
-    pub(super) fn check_mechanisms(&mut self) {
-        let mechanisms = Vec::from_iter(self.keys.iter().filter(|key| key.is_under("auth_mechanisms")));
-        if let Some(key) = mechanisms.first()
-            && !mechanisms.iter().any(|key| key.value.ends_with("PLAIN"))
-        {
-            let problem = format!("{key}: logins with a password cannot be turned off");
-            self.unsafe_to_ignore.push(problem);
-        }
-    }
+/// The keys that pass options to a listener's socket.
+const SOCKET_OPTIONS: [&str; 3] = ["tcp_listen_options", "management.tcp", "prometheus.tcp"];
 
+/// Why a setting cannot be ignored.
+enum Danger {
+    /// It restricts access.
+    Access(&'static str),
+    /// Data would be lost.
+    Data(&'static str),
+}
+
+impl Translation<'_> {
     /// A list of cluster members that names only this node asks for a single node.
     pub(super) fn check_members(&mut self, variables: &mut Variables) {
         let hostname = variables.take_any("HOSTNAME");
@@ -57,7 +58,11 @@ impl Translation<'_> {
 
     pub(super) fn name_the_rest(&mut self, variables: &Variables, data: &Path) {
         let mut ignored = Vec::new();
-        for key in self.keys.iter().filter(|key| !is_as_here(key)) {
+        for key in self
+            .keys
+            .iter()
+            .filter(|key| !is_as_here(key, self.result.issuer.is_some()))
+        {
             ignored.push((key.to_string(), danger_of_key(key)));
         }
         ignored.extend(
@@ -71,12 +76,13 @@ impl Translation<'_> {
             .flatten()
             .filter(|name| !BUILT_IN_PLUGINS.contains(&name.as_str()))
         {
-            let danger = (name == "rabbitmq_trust_store").then_some(NO_REVOCATION);
+            let danger = (name == "rabbitmq_trust_store").then_some(Danger::Access(NO_REVOCATION));
             ignored.push((format!("the plugin {}", name.escape_debug()), danger));
         }
         for (name, danger) in ignored {
             match danger {
-                Some(danger) => self.unsafe_to_ignore.push(format!("{name}: {danger}")),
+                Some(Danger::Access(why)) => self.restrictions.push(format!("{name}: {why}")),
+                Some(Danger::Data(why)) => self.unsafe_to_ignore.push(format!("{name}: {why}")),
                 None => self.result.warnings.push(format!("{name} is ignored")),
             }
         }
@@ -85,43 +91,81 @@ impl Translation<'_> {
 }
 
 /// Whether the key asks for what a node does anyway.
-fn is_as_here(key: &Key) -> bool {
-    let is_internal = key.value.trim_start_matches("rabbit_auth_backend_") == "internal";
+fn is_as_here(key: &Key, has_issuer: bool) -> bool {
     // In a pair of Erlang terms, the backend that authenticates has become a part of the name.
-    (key.is_under("auth_backends") && is_internal && !key.name.contains("rabbit_"))
-        || (key.is_under("auth_mechanisms") && key.value.ends_with("PLAIN"))
+    let is_internal =
+        key.value.trim_start_matches("rabbit_auth_backend_") == "internal" && !key.name.contains("rabbit_");
+    (key.is_under("auth_backends") && is_internal)
+        || (is_http_backend(key) && is_internal && !has_issuer)
+        || tls::is_default_version(key)
         || (key.name == "log.console" && key.as_bool() == Some(true))
         || (key.name == "log.file" && key.as_bool() == Some(false))
 }
 
-/// Why ignoring a key would open access or lose data.
-fn danger_of_key(key: &Key) -> Option<&'static str> {
-    let (name, is_on) = (
-        key.name.as_str(),
-        key.as_bool() != Some(false) && key.value != "none",
-    );
-    let danger = match name {
+/// The second name is that of Erlang's format.
+fn is_http_backend(key: &Key) -> bool {
+    key.is_under("http_dispatch.auth_backends") || key.is_under("web_dispatch.auth_backends")
+}
+
+fn danger_of_key(key: &Key) -> Option<Danger> {
+    let is_on = key.as_bool() != Some(false) && key.value != "none";
+    let access = access_opened_without(key, is_on).map(Danger::Access);
+    access.or_else(|| data_lost_without(key, is_on).map(Danger::Data))
+}
+
+fn access_opened_without(key: &Key, is_on: bool) -> Option<&'static str> {
+    let name = key.name.as_str();
+    let last = name.rsplit('.').next().unwrap_or_default();
+    Some(match name {
         _ if key.is_under("auth_backends") => "only the users and permissions of this node are checked",
-        _ if key.is_under(MEMBERS) && is_on => NO_CLUSTER,
-        "cluster_formation.peer_discovery_backend" if !key.value.ends_with("classic_config") => NO_CLUSTER,
+        _ if is_http_backend(key) => "HTTP has the same logins as AMQP",
         "definitions.import_backend" | "definitions.https.url" => {
             "definitions are read from local files only"
         }
-        "raft.data_dir" | "ra.data_dir" | "mnesia.dir" => OTHER_VOLUME,
-        "management.disable_basic_auth" if is_on => "the management API accepts passwords",
-        "prometheus.authentication.enabled" if is_on => "RabbitMQ's metrics are served without a login",
-        _ if key.is_under("management.restrictions") && is_on => "an administrator can change everything",
-        _ if name.ends_with(".crl_check") && is_on || name.contains(".verify_fun") => NO_REVOCATION,
+        _ if !is_on => return None,
+        "credential_validator.validation_backend" if key.value.ends_with("accept_everything") => return None,
+        _ if key.is_under("credential_validator") => "a user can be given any password",
+        "management.disable_basic_auth" => "the management API accepts passwords",
+        "management.require_auth_for_api_reference" => "/openapi.json needs no login",
+        _ if key.is_under("management.restrictions") => "an administrator can change everything",
+        "proxy_protocol" => "set QUORATE_PROXY_PROTOCOL_FROM to the addresses of the proxies instead",
+        _ if key.is_under("trust_store") || last == "crl_check" || name.contains(".verify_fun") => {
+            NO_REVOCATION
+        }
+        _ if matches!(
+            last,
+            "connection_max" | "ranch_connection_max" | "max_connections"
+        ) && key.value == "0" =>
+        {
+            "clients could connect"
+        }
+        _ if SOCKET_OPTIONS.iter().any(|prefix| key.is_under(prefix))
+            && name
+                .split('.')
+                .any(|part| matches!(part, "ip" | "ifaddr" | "bind_to_device")) =>
+        {
+            "give the address in listeners.tcp, management.tcp.ip or prometheus.tcp.ip instead"
+        }
         _ => return None,
-    };
-    Some(danger)
+    })
 }
 
-fn danger_of_variable(name: &str) -> Option<&'static str> {
+fn data_lost_without(key: &Key, is_on: bool) -> Option<&'static str> {
+    Some(match key.name.as_str() {
+        _ if key.is_under(MEMBERS) && is_on => NO_CLUSTER,
+        "cluster_formation.peer_discovery_backend" if !key.value.ends_with("classic_config") => NO_CLUSTER,
+        "raft.data_dir" | "ra.data_dir" | "mnesia.dir" => OTHER_VOLUME,
+        _ => return None,
+    })
+}
+
+fn danger_of_variable(name: &str) -> Option<Danger> {
     match name {
-        "RABBITMQ_QUORUM_DIR" => Some(OTHER_VOLUME),
+        "RABBITMQ_QUORUM_DIR" => Some(Danger::Data(OTHER_VOLUME)),
         _ if name.starts_with("RABBITMQ_SSL_") || name.starts_with("RABBITMQ_MANAGEMENT_SSL_") => {
-            Some("clients would connect without TLS; set listeners.ssl or management.ssl in rabbitmq.conf")
+            Some(Danger::Access(
+                "clients would connect without TLS; set listeners.ssl or management.ssl in rabbitmq.conf",
+            ))
         }
         _ => None,
     }

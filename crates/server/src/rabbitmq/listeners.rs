@@ -1,9 +1,6 @@
-//! The ports of AMQP, the management API and the metrics, and their TLS.
+//! The ports of AMQP, the management API and the metrics.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
-
-use quorate_node::tls::{TlsSettings, Usage};
 
 use super::Translation;
 use super::keys::Key;
@@ -15,15 +12,15 @@ use crate::settings::Settings;
 type Address = (u16, Option<IpAddr>, String);
 
 impl Translation<'_> {
-    pub(super) fn listeners(&mut self) -> Result<(), String> {
+    /// `logs_in` says whether the certificate of an AMQP client is a login.
+    pub(super) fn listeners(&mut self, logs_in: bool) -> Result<(), String> {
         let [plain, secure] = ["listeners.tcp", "listeners.ssl"].map(|prefix| self.keys.take_all(prefix));
         if let Some(key) = plain.first() {
             self.listen(Protocol::Amqp, addresses(&plain)?, &key.to_string());
-            self.result.restricts_access = self.settings.amqp_port.is_none();
+            self.result.restricts_access |= self.settings.amqp_port.is_none();
         }
         let secure = addresses(&secure)?;
         if !secure.is_empty() {
-            let logs_in = self.has_certificate_logins();
             self.listen_with_tls(Protocol::Amqp, secure, "ssl_options", logs_in)?;
         }
         self.management()?;
@@ -79,6 +76,8 @@ impl Translation<'_> {
 
     fn prometheus(&mut self) -> Result<(), String> {
         let protocol = Protocol::RabbitmqMetrics;
+        self.result.metrics_need_login =
+            self.keys.take_bool("prometheus.authentication.enabled")? == Some(true);
         if !self.has_plugin("_prometheus") {
             self.listen(
                 protocol,
@@ -112,27 +111,6 @@ impl Translation<'_> {
     fn has_plugin(&self, ending: &str) -> bool {
         let plugins = self.plugins.as_ref();
         plugins.is_none_or(|all| all.iter().any(|name| name.ends_with(ending)))
-    }
-
-    /// Here a certificate names its user by the common name, and in RabbitMQ by default by the whole subject.
-    fn has_certificate_logins(&mut self) -> bool {
-        let is_external = |key: &Key| key.is_under("auth_mechanisms") && key.value == "EXTERNAL";
-        let is_common_name = self
-            .keys
-            .get("ssl_cert_login_from")
-            .is_some_and(|key| key.value == "common_name");
-        let Some(key) = self.keys.iter().find(|key| is_external(key)).cloned() else {
-            return false;
-        };
-        self.keys.take(&key.name);
-        if is_common_name {
-            self.keys.take("ssl_cert_login_from");
-        } else {
-            let warning =
-                format!("{key} is ignored: certificate logins need ssl_cert_login_from = common_name");
-            self.result.warnings.push(warning);
-        }
-        is_common_name
     }
 
     /// From `PREFIX.port` and `PREFIX.ip`, if the prefix has either or a certificate.
@@ -183,29 +161,7 @@ impl Translation<'_> {
         prefix: &str,
         logs_in: bool,
     ) -> Result<(), String> {
-        let requires = self.keys.take_bool(&format!("{prefix}.fail_if_no_peer_cert"))?;
-        let [cert, key, ca, verify] = ["certfile", "keyfile", "cacertfile", "verify"]
-            .map(|name| self.keys.take(&format!("{prefix}.{name}")));
-        let verifies = match verify {
-            Some(key) if key.value == "verify_peer" => true,
-            Some(key) if key.value != "verify_none" => return Err(key.invalid("verify_peer or verify_none")),
-            _ => false,
-        };
-        let [cert, key, ca] = [cert, key, ca].map(|key| key.map(|key| PathBuf::from(key.value)));
-        let cert = cert.ok_or_else(|| format!("a listener with TLS needs {prefix}.certfile"))?;
-        if verifies && ca.is_none() {
-            return Err(format!("{prefix}.verify = verify_peer needs {prefix}.cacertfile"));
-        }
-        let tls = TlsSettings {
-            key: key.unwrap_or_else(|| cert.clone()),
-            ca: ca.filter(|_| verifies).unwrap_or_else(|| cert.clone()),
-            cert,
-            usage: Usage::Listener { verifies, logs_in },
-            client_ports: None,
-            client_ca: None,
-            require_client_cert: verifies && requires != Some(false),
-            optional: [].into(),
-        };
+        let tls = self.tls(prefix, logs_in)?;
         let endpoint = |(port, ip, _)| Endpoint {
             ip,
             tls: Some(tls.clone()),

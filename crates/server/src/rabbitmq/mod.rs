@@ -1,14 +1,16 @@
 //! `--rabbitmq-defaults`: a node that takes its settings from RabbitMQ's files and variables.
 //!
 //! All sources become keys of `rabbitmq.conf`. Each part of the translation removes the keys that it honours, and the rest
-//! is named in a warning, or refuses the first start. No message contains a value that could be a secret.
+//! is named in a warning, or refuses the start. No message contains a value that could be a secret.
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | `variables` | the `RABBITMQ_` variables, `rabbitmq-env.conf`, and the data directory |
 //! | `keys` | the keys, and the order of their sources |
 //! | `conf`, `erlang` | the two file formats |
-//! | `listeners` | ports and TLS |
+//! | `listeners` | the ports |
+//! | `tls` | the TLS options of a listener |
+//! | `logins` | loopback users, the anonymous login and the SASL mechanisms |
 //! | `resources` | the heartbeat, and the memory and disk limits |
 //! | `users` | the default user and the definitions |
 //! | `oauth` | the OAuth 2 plugin |
@@ -20,10 +22,12 @@ mod erlang;
 mod ignored;
 mod keys;
 mod listeners;
+mod logins;
 mod oauth;
 mod resources;
 #[cfg(test)]
 mod tests;
+mod tls;
 pub(crate) mod tools;
 mod users;
 mod variables;
@@ -31,10 +35,10 @@ mod variables;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use quorate_node::types::QueueType;
+use quorate_gateway_amqp::Sasl;
+use quorate_node::types::{IssuerSettings, QueueType, UserName};
 
 use self::keys::Keys;
-pub(crate) use self::oauth::ConfiguredIssuer;
 pub(crate) use self::variables::Variables;
 use crate::first_user::{self, FirstUser};
 use crate::gateways::Endpoint;
@@ -51,13 +55,18 @@ pub(crate) struct Translated {
     pub(crate) endpoints: Vec<Endpoint>,
     /// The port of RabbitMQ's metrics is not opened by default.
     pub(crate) lacks_metrics_port: bool,
-    /// AMQP or the management API needs TLS or certain interfaces, and the gRPC port must not be a way around that.
+    /// That port needs a login.
+    pub(crate) metrics_need_login: bool,
+    /// They log in from the loopback address only.
+    pub(crate) loopback_users: BTreeSet<UserName>,
+    pub(crate) sasl: Sasl,
+    /// AMQP or the management API needs TLS, certificates or certain interfaces, and the gRPC port must not be a way around that.
     pub(crate) restricts_access: bool,
     /// Definitions are imported even if they have not changed.
     pub(crate) always_imports: bool,
     /// None = classic.
     pub(crate) default_queue_type: Option<QueueType>,
-    pub(crate) issuer: ConfiguredIssuer,
+    pub(crate) issuer: Option<Box<IssuerSettings>>,
     pub(crate) pid_file: Option<PathBuf>,
     pub(crate) warnings: Vec<String>,
 }
@@ -70,7 +79,9 @@ struct Translation<'a> {
     /// None without a list of plugins.
     plugins: Option<BTreeSet<String>>,
     result: Translated,
-    /// Settings whose absence would open access or lose data.
+    /// Settings that restrict access, and cannot be honoured. They stop every start.
+    restrictions: Vec<String>,
+    /// Settings whose absence would lose data. They stop the first start.
     unsafe_to_ignore: Vec<String>,
 }
 
@@ -95,16 +106,24 @@ pub(crate) fn translate(
         keys: Keys::read(&mut variables, config_dir, &mut result.warnings)?,
         plugins: keys::plugins(&mut variables, config_dir)?,
         result,
+        restrictions: Vec::new(),
         unsafe_to_ignore: Vec::new(),
     };
-    translation.check_mechanisms();
     translation.check_members(&mut variables);
     translation.default_queue_type();
-    translation.listeners()?;
+    translation.loopback_users()?;
+    let certificates_log_in = translation.mechanisms()?;
+    translation.listeners(certificates_log_in)?;
     translation.resources()?;
     translation.users(&data, config_dir)?;
     translation.oauth();
     translation.name_the_rest(&variables, &data);
+    if !translation.restrictions.is_empty() {
+        return Err(format!(
+            "the start is refused, because these settings of RabbitMQ restrict access and cannot be honoured; remove them, or see docs/rabbitmq-image.md:\n  {}",
+            translation.restrictions.join("\n  ")
+        ));
+    }
     let (mut result, unsafe_to_ignore) = (translation.result, translation.unsafe_to_ignore);
     // A later start goes on, because its messages would be unreachable otherwise.
     if first_user::is_first_start(&data) && !unsafe_to_ignore.is_empty() {

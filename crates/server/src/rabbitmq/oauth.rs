@@ -24,17 +24,6 @@ const HARMLESS: [&str; 8] = [
     "end_session_endpoint",
 ];
 
-/// What the configuration asks of its issuer.
-#[derive(Clone, Debug, Default)]
-pub(crate) enum ConfiguredIssuer {
-    /// There is none, and one from an earlier start is removed.
-    #[default]
-    Absent,
-    /// Its keys cannot be honoured, and one from an earlier start stays as it is.
-    Unusable,
-    Present(Box<IssuerSettings>),
-}
-
 impl Translation<'_> {
     pub(super) fn oauth(&mut self) {
         let backends = Vec::from_iter(self.keys.iter().filter(|key| is_backend(key)).cloned());
@@ -67,16 +56,13 @@ impl Translation<'_> {
             check_issuer_settings(&settings).map_err(|error| format!("{PREFIX}: {error}"))?;
             Ok(settings)
         });
-        self.result.issuer = match read {
+        match read {
             Ok(mut settings) => {
                 settings.excludes_stored_logins = !backends.iter().any(|key| name(key) == "internal");
-                ConfiguredIssuer::Present(Box::new(settings))
+                self.result.issuer = Some(Box::new(settings));
             }
-            Err(problem) => {
-                self.unsafe_to_ignore.push(problem);
-                ConfiguredIssuer::Unusable
-            }
-        };
+            Err(problem) => self.restrictions.push(problem),
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 use std::assert_matches;
 use std::net::Ipv4Addr;
 
+use quorate_gateway_amqp::Mechanism;
 use quorate_node::tls::Usage;
 use quorate_values::Size;
 use tempfile::TempDir;
@@ -68,7 +69,7 @@ fn without_a_configuration_nothing_changes() {
         .unwrap();
     assert_eq!(
         (settings.amqp_port, settings.web_port, settings.require_login),
-        (Some(5672), Some(15672), None)
+        (Some(5672), Some(15672), Some(true))
     );
     assert_eq!(default_user(&translated).unwrap().password.0, "guest");
     assert_eq!(translated.warnings, [""; 0]);
@@ -266,7 +267,8 @@ fn listeners_have_their_addresses_and_their_own_tls() {
             amqps.usage,
             Usage::Listener {
                 verifies: true,
-                logs_in: false
+                logs_in: false,
+                ..
             }
         );
     }
@@ -366,7 +368,7 @@ fn the_keys_of_the_oauth_plugin_become_an_issuer() {
         lines.join("\n")
     ))
     .unwrap();
-    let ConfiguredIssuer::Present(issuer) = translated.issuer else {
+    let Some(issuer) = translated.issuer else {
         panic!("{:?}", translated.warnings);
     };
     assert_eq!(
@@ -396,7 +398,7 @@ fn the_oauth_plugin_is_also_configured_in_erlangs_format() {
 MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----">>}}}]}]}]."#;
     let translate =
         |advanced| Setup::new(&[("rabbitmq.conf", conf), ("advanced.config", advanced)]).translate(&[], &[]);
-    let ConfiguredIssuer::Present(issuer) = translate(advanced).unwrap().1.issuer else {
+    let Some(issuer) = translate(advanced).unwrap().1.issuer else {
         panic!("there is no issuer");
     };
     assert_eq!(
@@ -426,36 +428,174 @@ MCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KE
     );
 }
 
+/// The result of a start that is not the first.
+fn later(text: &str) -> Result<(Settings, Translated), String> {
+    Setup::new(&[("rabbitmq.conf", text), ("mnesia/quorate/DEFAULTS_APPLIED", "")]).translate(&[], &[])
+}
+
 #[test]
-fn what_is_unsafe_to_ignore_refuses_only_the_first_start() {
+fn what_would_lose_data_refuses_only_the_first_start() {
     for text in [
-        "auth_backends.1 = ldap",
-        "auth_backends.1 = oauth2",
-        "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.issuer = http://id",
-        "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.issuer = https://id\nauth_oauth2.resource_servers.1.id = b",
-        "auth_mechanisms.1 = EXTERNAL",
-        "loopback_users.guest = true",
         "cluster_formation.classic_config.nodes.1 = rabbit@b",
         "cluster_formation.peer_discovery_backend = k8s",
         "default_queue_type = fast",
-        "definitions.import_backend = https",
-        "ssl_options.crl_check = peer",
-        "prometheus.authentication.enabled = true",
-        "[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, rabbit_auth_backend_internal}]}]}].",
-        "[{rabbit, [{loopback_users, [<<\"guest\">>]}]}].",
     ] {
         assert!(
             conf(text).unwrap_err().starts_with("the first start is refused"),
             "{text}"
         );
-        let later = Setup::new(&[("rabbitmq.conf", text), ("mnesia/quorate/DEFAULTS_APPLIED", "")]);
-        let (_, translated) = later.translate(&[], &[]).unwrap();
+        let (_, translated) = later(text).unwrap();
         assert!(
             translated.warnings.last().unwrap().starts_with("not honoured: "),
             "{text}"
         );
     }
-    conf("loopback_users.guest = true\ndefault_user = shop").unwrap();
+}
+
+#[test]
+fn a_restriction_that_is_not_honoured_refuses_every_start() {
+    let oauth =
+        "auth_backends.1 = oauth2\nauth_oauth2.resource_server_id = mq\nauth_oauth2.issuer = https://id";
+    let tls = "listeners.ssl.1 = 5671\nssl_options.certfile = c";
+    for text in [
+        "auth_backends.1 = ldap",
+        "auth_backends.1 = rabbit_auth_backend_internal_loopback",
+        "auth_backends.1 = oauth2",
+        &oauth.replace("https", "http"),
+        &format!("{oauth}\nauth_oauth2.resource_servers.1.id = b"),
+        &format!("{oauth}\nhttp_dispatch.auth_backends.1 = internal"),
+        "http_dispatch.auth_backends.1 = ldap",
+        "auth_mechanisms.1 = EXTERNAL",
+        "auth_mechanisms.1 = ANONYMOUS\nanonymous_login_user = none",
+        "credential_validator.min_length = 30",
+        "default_limits.vhosts.1.max_connections = 0",
+        "definitions.import_backend = https",
+        "management.disable_basic_auth = true",
+        "management.require_auth_for_api_reference = true",
+        "management.restrictions.operator_policy_changes.disabled = true",
+        "proxy_protocol = true",
+        "ssl_options.crl_check = peer",
+        "trust_store.directory = /trusted",
+        &format!("{tls}\nssl_options.psk_identity = a"),
+        "[{rabbit, [{ssl_listeners, [1]}, {ssl_options, [{certfile, \"c\"}, {eccs, [secp384r1]}]}]}].",
+        "[{rabbit, [{tcp_listen_options, [{ip, {127,0,0,1}}]}]}].",
+        "[{rabbit, [{auth_backends, [{rabbit_auth_backend_ldap, rabbit_auth_backend_internal}]}]}].",
+        "[{rabbitmq_web_dispatch, [{auth_backends, [rabbit_auth_backend_ldap]}]}].",
+    ] {
+        for problem in [conf(text).unwrap_err(), later(text).unwrap_err()] {
+            assert!(problem.starts_with("the start is refused"), "{text}: {problem}");
+        }
+    }
+    for text in [
+        "proxy_protocol = false",
+        "http_dispatch.auth_backends.1 = internal",
+        "credential_validator.validation_backend = rabbit_credential_validator_accept_everything",
+        "default_limits.vhosts.1.max_connections = 10",
+        &format!("{tls}\nssl_options.honor_cipher_order = true\nssl_options.crl_check = false"),
+    ] {
+        conf(text).unwrap();
+    }
+}
+
+#[test]
+fn a_source_that_is_not_read_cannot_hide_a_restriction() {
+    for line in [
+        "NODE_IP_ADDRESS=$(hostname -i)",
+        "CONFIG_FILE=$HOME/strict.conf",
+        ". /etc/more",
+    ] {
+        let problem = Setup::new(&[("rabbitmq-env.conf", line)])
+            .translate(&[], &[])
+            .unwrap_err();
+        assert!(
+            problem.contains("rabbitmq-env.conf:1 may restrict access"),
+            "{problem}"
+        );
+    }
+    let arguments = [("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-config /etc/strict")];
+    assert!(
+        Setup::new(&[])
+            .translate(&arguments, &[])
+            .unwrap_err()
+            .starts_with("-config")
+    );
+}
+
+#[test]
+fn loopback_users_are_read_from_both_formats() {
+    let names =
+        |text| later(text).map(|(_, it)| Vec::from_iter(it.loopback_users.iter().map(UserName::to_string)));
+    for (text, expected) in [
+        ("", &[][..]),
+        ("loopback_users = none", &[]),
+        (
+            "loopback_users.guest = false\nloopback_users.a\\.b = true",
+            &["a.b"],
+        ),
+        (
+            "[{rabbit, [{loopback_users, [<<\"guest\">>, <<\"ops\">>]}]}].",
+            &["guest", "ops"],
+        ),
+    ] {
+        assert_eq!(names(text).unwrap(), expected, "{text}");
+    }
+    for text in ["loopback_users = guest", "loopback_users.guest = yes"] {
+        assert!(names(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn only_the_listed_mechanisms_stay_enabled() {
+    use Mechanism::{Amqplain, Anonymous, External, Plain};
+    for (text, disabled) in [
+        ("", &[][..]),
+        ("anonymous_login_user = none", &[Anonymous]),
+        ("[{rabbitmq_amqp1_0, [{default_user, none}]}].", &[Anonymous]),
+        (
+            "auth_mechanisms.1 = PLAIN\nauth_mechanisms.2 = EXTERNAL",
+            &[Amqplain, Anonymous, External],
+        ),
+        (
+            "auth_mechanisms.1 = EXTERNAL\nssl_cert_login_from = common_name",
+            &[Plain, Amqplain, Anonymous],
+        ),
+    ] {
+        let (_, translated) = later(text).unwrap();
+        assert_eq!(Vec::from_iter(translated.sasl.disabled), disabled, "{text}");
+        assert_eq!(translated.restricts_access, disabled.contains(&Plain), "{text}");
+    }
+}
+
+#[test]
+fn versions_and_ciphers_select_the_suites_of_a_listener() {
+    let excluded = |text: &str| {
+        let (_, translated) = conf(&format!("listeners.ssl.1 = 1\nssl_options.certfile = c\n{text}"))?;
+        match &translated.endpoints[0].tls.as_ref().unwrap().usage {
+            Usage::Listener { restrictions, .. } => Ok::<_, String>(restrictions.excluded_suites.len()),
+            Usage::Node(_) => panic!("it is a listener"),
+        }
+    };
+    for (text, count) in [
+        ("", 0),
+        ("ssl_options.versions.1 = tlsv1.3", 6),
+        ("ssl.versions.1 = tlsv1.3", 6),
+        (
+            "ssl_options.versions.1 = tlsv1.2\nssl_options.versions.2 = tlsv1.1",
+            3,
+        ),
+        (
+            "ssl_options.ciphers.1 = ECDHE-RSA-AES256-GCM-SHA384\nssl_options.ciphers.2 = TLS_AES_256_GCM_SHA384",
+            7,
+        ),
+    ] {
+        assert_eq!(excluded(text), Ok(count), "{text}");
+    }
+    for text in [
+        "ssl_options.versions.1 = tlsv1.1",
+        "ssl_options.ciphers.1 = AES128-SHA",
+    ] {
+        assert!(excluded(text).unwrap_err().contains("leave no cipher suite"));
+    }
 }
 
 #[test]
@@ -489,7 +629,14 @@ fn booleans_are_read_in_any_case() {
             .1
             .always_imports
     );
-    assert!(conf("loopback_users.guest = TRUE").is_err());
+    assert_eq!(
+        conf("loopback_users.guest = TRUE")
+            .unwrap()
+            .1
+            .loopback_users
+            .len(),
+        1
+    );
     let (_, translated) = conf("management.disable_basic_auth = False\nlog.console = True").unwrap();
     assert_eq!(translated.warnings.len(), 1, "{:?}", translated.warnings);
 }

@@ -1,8 +1,8 @@
-//! The default user, the definitions, and whether they need logins to be enforced.
+//! The default user and the definitions.
 
 use std::path::Path;
 
-use quorate_node::types::{GUEST, Permissions, Role, Secret, VhostName};
+use quorate_node::types::{GUEST, Permissions, Secret, VhostName};
 
 use super::Translation;
 use crate::definitions::Definitions;
@@ -19,36 +19,13 @@ impl Translation<'_> {
         let defined = self.definitions(config_dir)?;
         let (mut user, is_configured) = (None, self.keys.iter().any(|key| key.is_under("default_user")));
         let default = self.default_user()?;
-        let has_login = |name: &str| match defined.is_empty() {
-            true => name == default.name.as_str(),
-            false => defined.iter().any(|it| it == name),
-        };
-        for key in self.keys.take_all("loopback_users") {
-            let name = key.name.trim_start_matches("loopback_users.");
-            if key.as_bool() == Some(true) && (name != GUEST || has_login(name)) {
-                let problem =
-                    "the user could log in from any address; bind the listeners to 127.0.0.1 instead";
-                self.unsafe_to_ignore.push(format!("{key}: {problem}"));
-            }
-        }
-        let is_admin = Role::of_tags(&default.tags) == Role::Admin;
         let has_password = default.name.as_str() == GUEST && default.password.0 != GUEST;
         self.settings.require_login.get_or_insert(true);
-        let mut warn = |text: &str| self.result.warnings.push(text.to_owned());
         if defined.is_empty() {
-            if is_admin
-                && default
-                    .permissions
-                    .patterns()
-                    .iter()
-                    .any(|(_, pattern)| *pattern != ".*")
-            {
-                warn("default_permissions are not enforced: they do not restrict an administrator");
-            }
             user = Some(default);
         } else if (is_configured || has_password) && first_user::is_first_start(data) {
-            warn(
-                "default_user and default_pass are ignored, as in RabbitMQ, because the definitions have the users",
+            self.result.warnings.push(
+                "default_user and default_pass are ignored, as in RabbitMQ, because the definitions have the users".to_owned(),
             );
         }
         self.result.first_user = Some(FirstUser::Rabbitmq(user));
@@ -89,6 +66,16 @@ impl Translation<'_> {
         Ok(Definitions::read(paths.unwrap_or_default())?.users)
     }
 
+    /// Takes a key whose value RabbitMQ may have encrypted.
+    pub(super) fn password(&mut self, name: &str) -> Result<Option<String>, String> {
+        match self.keys.take_all(name).pop() {
+            Some(key) if key.name != name || key.value.starts_with("encrypted:") => Err(format!(
+                "{name} cannot be decrypted; read it from a file with $(< FILE)"
+            )),
+            key => Ok(key.map(|key| key.value)),
+        }
+    }
+
     fn default_user(&mut self) -> Result<DefaultUser, String> {
         let mut tags = vec!["administrator".to_owned()];
         let given = self.keys.take_all("default_user_tags");
@@ -98,15 +85,7 @@ impl Translation<'_> {
                 .filter_map(|key| Some(key.name.split_once('.')?.1.to_owned()))
                 .collect();
         }
-        let is_encrypted = |value: &str| value.starts_with("encrypted:");
-        if self.keys.get("default_pass.encrypted").is_some()
-            || self
-                .keys
-                .get("default_pass")
-                .is_some_and(|key| is_encrypted(&key.value))
-        {
-            return Err("default_pass cannot be decrypted; give it in RABBITMQ_DEFAULT_PASS_FILE".to_owned());
-        }
+        let password = self.password("default_pass")?;
         let mut value = |name: &str, default: &str| match self.keys.take(name) {
             Some(key) => (key.to_string(), key.value),
             None => (String::new(), default.to_owned()),
@@ -116,7 +95,7 @@ impl Translation<'_> {
             ["configure", "write", "read"].map(|name| value(&format!("default_permissions.{name}"), ".*").1);
         Ok(DefaultUser {
             name: first_user::user_name(&name.0, &name.1)?,
-            password: Secret(value("default_pass", GUEST).1),
+            password: Secret(password.unwrap_or_else(|| GUEST.to_owned())),
             vhost: VhostName::new(&vhost.1).map_err(|error| format!("{}: {error}", vhost.0))?,
             permissions: Permissions {
                 configure,

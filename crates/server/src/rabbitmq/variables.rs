@@ -57,6 +57,12 @@ impl Variables {
                     let name = format!("{PREFIX}{}", name.trim_start_matches(PREFIX));
                     values.insert(name, unquoted(value).to_owned());
                 }
+                None if may_restrict_access(line) => {
+                    return Err(format!(
+                        "{}:{number} may restrict access, and only plain assignments are read; write the value out",
+                        path.display()
+                    ));
+                }
                 None => warnings.push(format!(
                     "{}:{number} is ignored: only plain assignments are read",
                     path.display()
@@ -134,6 +140,23 @@ impl Variables {
             .filter(|name| !self.used.contains(*name))
             .map(String::as_str)
     }
+}
+
+/// Whether a line of a shell script includes another script, or names a variable that can lead to a restriction.
+fn may_restrict_access(line: &str) -> bool {
+    let names = [
+        "CONFIG_FILE",
+        "DEFAULT_USER",
+        "DEFAULT_PASS",
+        "ENABLED_PLUGINS",
+        "NODE_IP_ADDRESS",
+        "SSL_",
+    ];
+    let has_arguments = line.contains("SERVER_") && line.contains("_ARGS");
+    line.starts_with(". ")
+        || line.starts_with("source ")
+        || has_arguments
+        || names.iter().any(|name| line.contains(name))
 }
 
 /// Without a pair of quotes around it.

@@ -1,8 +1,10 @@
 //! The logins of a socket on which each request carries its own credentials, as with gRPC and HTTP.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
+use hyper::HeaderMap;
+use hyper::header::{FORWARDED, HeaderName};
 use parking_lot::Mutex;
 use quorate_core::ids::{UserName, VhostName};
 
@@ -17,6 +19,8 @@ const REMEMBERED_MAX: usize = 16;
 /// The fewest bytes that HTTP/2 needs for headers above [`LOGIN_BYTES_MAX`]: its shortest Huffman code has five bits.
 const OVERSIZED_BYTES_MIN: usize = LOGIN_BYTES_MAX * 5 / 8;
 
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
 /// How one socket counts against the quotas: once for each user and vhost, whichever of its logins are still cached.
 type Registrations = Arc<Mutex<BTreeMap<(Option<UserName>, VhostName), Registration>>>;
 
@@ -26,6 +30,8 @@ pub struct Logins {
     /// No header is the empty key.
     known: Mutex<BTreeMap<Vec<u8>, Arc<LoggedIn>>>,
     registrations: Registrations,
+    /// The logins of the requests that a proxy has passed on.
+    proxied: OnceLock<Arc<Self>>,
 }
 
 /// One login on one socket.
@@ -45,7 +51,22 @@ impl Logins {
             anonymous,
             known: Mutex::default(),
             registrations: Registrations::default(),
+            proxied: OnceLock::new(),
         }
+    }
+
+    /// The logins that count for a request with these headers. Those of a [proxy's client](Broker::for_proxied_client) are
+    /// cached apart, so that it never gets one that was checked for a local client.
+    #[must_use]
+    pub fn of_request(self: &Arc<Self>, headers: &HeaderMap) -> &Arc<Self> {
+        if !headers.contains_key(FORWARDED) && !headers.contains_key(X_FORWARDED_FOR) {
+            return self;
+        }
+        self.proxied.get_or_init(|| {
+            let mut proxied = Self::new(self.anonymous.for_proxied_client());
+            proxied.registrations = self.registrations.clone();
+            Arc::new(proxied)
+        })
     }
 
     /// The socket's handle before any login.
@@ -109,7 +130,14 @@ impl Logins {
     pub fn remove_revoked(&self) -> Vec<Weak<LoggedIn>> {
         let mut known = self.known.lock();
         let revoked = known.extract_if(.., |_, login| login.broker.is_revoked());
-        revoked.map(|(_, login)| Arc::downgrade(&login)).collect()
+        let of_proxied = self
+            .proxied
+            .get()
+            .map_or_default(|proxied| proxied.remove_revoked());
+        revoked
+            .map(|(_, login)| Arc::downgrade(&login))
+            .chain(of_proxied)
+            .collect()
     }
 
     /// Whether one of the logins is a user's.
@@ -117,6 +145,7 @@ impl Logins {
     pub fn has_user(&self) -> bool {
         let known = self.known.lock();
         known.values().any(|login| login.broker.user().is_some())
+            || self.proxied.get().is_some_and(|proxied| proxied.has_user())
     }
 
     /// Stops counting the socket against the quotas, before it opens a [connection](super::Connection::open) that counts instead.

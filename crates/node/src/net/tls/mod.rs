@@ -5,6 +5,7 @@
 
 mod checks;
 mod files;
+mod restrictions;
 mod secrets;
 mod x509;
 
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::files::{Files, NodePaths, Paths};
+pub use self::restrictions::Restrictions;
 pub use self::secrets::ClusterSecrets;
 
 /// A reload that takes this long is reported as a refusal, until it ends.
@@ -89,6 +91,8 @@ pub enum Usage {
         verifies: bool,
         /// Whether a client's certificate can log it in.
         logs_in: bool,
+        /// What it refuses besides.
+        restrictions: Restrictions,
     },
 }
 
@@ -140,6 +144,7 @@ struct Shared {
 struct Loaded {
     node_roots: Arc<RootCertStore>,
     client_cas: RootCertStore,
+    client_roots: Arc<RootCertStore>,
     connector: Connector,
     peer: Arc<ServerConfig>,
     client: Arc<ServerConfig>,
@@ -288,6 +293,9 @@ impl Tls {
             checks::is_peer(chain, &loaded.node_roots, &loaded.client_cas)
                 .map_err(|why| format!("it has no node certificate: {why}"))?;
         }
+        if let Usage::Listener { restrictions, .. } = &self.0.settings.usage {
+            restrictions.check_chain(chain, &loaded.client_roots)?;
+        }
         let logs_in = !matches!(self.0.settings.usage, Usage::Listener { logs_in: false, .. });
         let name = chain.first().filter(|_| logs_in).and_then(x509::common_name);
         Ok((stream, name))
@@ -326,7 +334,11 @@ impl Loaded {
                     .filter(|_| port.is_for_clients())
                     .map(|it| it.identity.clone()),
             };
-            let mut config = ServerConfig::builder_with_provider(provider())
+            let suites = match &settings.usage {
+                Usage::Listener { restrictions, .. } => restrictions.provider(),
+                Usage::Node(_) => provider(),
+            };
+            let mut config = ServerConfig::builder_with_provider(suites)
                 .with_safe_default_protocol_versions()
                 .expect("ring has the default versions")
                 .with_client_cert_verifier(verifier)
@@ -354,6 +366,7 @@ impl Loaded {
                 &node.node_roots,
                 &node.client_roots,
             ),
+            client_roots: node.client_roots.clone(),
             expiries: all.flat_map(|credentials| credentials.expiries.clone()).collect(),
         }
     }

@@ -7,7 +7,6 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
-use anstream::eprintln;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -86,21 +85,7 @@ impl Api {
 
     /// Each segment `:name` of the path is taken from `fields`, which are also the body.
     pub(super) fn send(&self, method: &str, path: &str, fields: &Fields) -> Result<Value> {
-        let answer = accepted(self.exchange(method, path, fields)?)?;
-        let has = |list| {
-            fields
-                .get(list)
-                .and_then(Value::as_array)
-                .is_some_and(|it| !it.is_empty())
-        };
-        let concerns_access =
-            path.contains("permissions") || path.starts_with("users") || has("users") || has("permissions");
-        if method != "GET" && concerns_access && self.request("GET", "whoami", "", false)?.0 == 200 {
-            eprintln!(
-                "warning: logins and permissions are not enforced on this node; start it with QUORATE_REQUIRE_LOGIN=true"
-            );
-        }
-        Ok(answer)
+        accepted(self.exchange(method, path, fields)?)
     }
 
     fn exchange(&self, method: &str, path: &str, fields: &Fields) -> Result<(u16, Value)> {
@@ -121,21 +106,16 @@ impl Api {
             .collect::<Result<Vec<_>>>()?
             .join("/");
         let body = matches!(method, "PUT" | "POST").then(|| Value::from(fields.clone()).to_string());
-        self.request(method, &path, &body.unwrap_or_default(), true)
+        self.request(method, &path, &body.unwrap_or_default())
     }
 
     /// With HTTP/1.0 the body is the rest of the stream.
-    fn request(&self, method: &str, path: &str, body: &str, logs_in: bool) -> Result<(u16, Value)> {
+    fn request(&self, method: &str, path: &str, body: &str) -> Result<(u16, Value)> {
         let Control { address, token, .. } = &self.control;
         let mut socket = TcpStream::connect_timeout(address, self.timeout)
             .map_err(|error| Failure::Unavailable(format!("the node does not run: {error}")))?;
-        let login = if logs_in {
-            format!("Authorization: Bearer {token}\r\n")
-        } else {
-            String::new()
-        };
         let request = format!(
-            "{method} /api/{path} HTTP/1.0\r\n{login}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            "{method} /api/{path} HTTP/1.0\r\nAuthorization: Bearer {token}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
         let mut response = String::new();

@@ -114,9 +114,14 @@ pub(super) fn run(line: &[String]) -> Result {
         (command, _) if command.starts_with("list_") => lists::run(&arguments, fields, api),
         _ => {
             let (action, path) = arguments.add_fields(&mut fields)?;
-            let api = api()?;
-            send(&api, action, path, fields.clone())?;
-            warn_of_differences(&api, &arguments.command, &fields)
+            let adds_guest = arguments.command == "add_user" && fields["user"] == "guest";
+            send(&api()?, action, path, fields)?;
+            if adds_guest {
+                eprintln!(
+                    "warning: guest cannot log in while `quorate auth enable` is in force, as it is with another default user"
+                );
+            }
+            Ok(())
         }
     }
 }
@@ -211,31 +216,6 @@ fn send(api: &Api, action: Action, path: &str, mut fields: Fields) -> Result {
             .or_insert_with(|| known.get(name).cloned().unwrap_or_else(|| "".into()));
     }
     api.send("PUT", path, &fields).map(drop)
-}
-
-fn warn_of_differences(api: &Api, command: &str, fields: &Fields) -> Result {
-    let is_admin = |user: Value| {
-        user["tags"]
-            .as_array()
-            .is_some_and(|tags| tags.contains(&"administrator".into()))
-    };
-    let is_restricted = || {
-        ["configure", "write", "read"]
-            .iter()
-            .any(|name| fields[*name] != ".*")
-    };
-    match command {
-        "set_permissions" if is_restricted() && is_admin(api.send("GET", "users/:user", fields)?) => {
-            eprintln!("warning: permissions do not restrict an administrator; remove that tag");
-        }
-        "add_user" if fields["user"] == "guest" => {
-            eprintln!(
-                "warning: guest cannot log in while `quorate auth enable` is in force, as it is with another default user"
-            );
-        }
-        _ => {}
-    }
-    Ok(())
 }
 
 pub(super) fn export(api: &Api, path: &str) -> Result {

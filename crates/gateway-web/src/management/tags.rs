@@ -1,0 +1,47 @@
+//! What RabbitMQ's tags refuse and Quorate's roles allow. It applies only where the node stands in for RabbitMQ.
+
+use quorate_node::types::Role;
+use quorate_node::{Broker, Reason};
+
+use super::Call;
+use crate::problem::{Problem, Result};
+
+/// Each of these tags admits a user to RabbitMQ's management port.
+const MANAGEMENT: [&str; 4] = ["management", "policymaker", "monitoring", "administrator"];
+
+/// Checks a login on the web port. The HTTP API shares it with the management API, and must not be a way around this.
+pub(crate) fn check_login(broker: &Broker) -> Result<()> {
+    require_any(broker, &MANAGEMENT)
+        .map_err(|lack| Problem::new(Reason::LoginRefused, format!("Not management user: {lack}")))
+}
+
+/// Checks a request of the management API.
+pub(super) async fn check_call(call: &Call) -> Result<()> {
+    let mut segments = call.head.uri.path().trim_matches('/').split('/').skip(1);
+    let tags: &[&str] = match (segments.next().unwrap_or_default(), segments.count()) {
+        ("global-parameters", _) => &["policymaker", "administrator"],
+        ("vhosts", 1) => &["administrator"],
+        ("vhosts", _) => return Ok(()),
+        // A monitor sees a vhost without permissions only in the lists of all vhosts.
+        (resource, _) => {
+            let is_exempt = resource != "aliveness-test" && call.broker.has_role(Role::Admin);
+            if call.has("vhost") && !is_exempt && call.broker.has_role(Role::Monitor) {
+                call.broker.check_connection(&call.vhost().await?)?;
+            }
+            return Ok(());
+        }
+    };
+    require_any(&call.broker, tags).map_err(|lack| Problem::new(Reason::AccessRefused, lack))
+}
+
+/// The operator has no tags, and needs none.
+fn require_any(broker: &Broker, tags: &[&str]) -> Result<(), String> {
+    match broker.identity() {
+        Some(user) if !user.tags.iter().any(|tag| tags.contains(&tag.as_str())) => Err(format!(
+            "user '{}' needs one of the tags {}",
+            user.name,
+            tags.join(", ")
+        )),
+        _ => Ok(()),
+    }
+}
