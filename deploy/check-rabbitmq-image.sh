@@ -74,8 +74,9 @@ carries_messages guest:guest %2F
 answers 200 /
 answers 200 /api/overview --user guest:guest --header 'Host: rabbitmq.shop.svc:15672'
 # A page that has pointed its own name at the node knows guest's password.
-answers 403 /api/overview --user guest:guest --header 'Host: foreign.example:15672' --user-agent Mozilla/5.0
-answers 200 /api/overview --user guest:guest --user-agent Mozilla/5.0
+browser=(--user guest:guest --user-agent Mozilla/5.0 --header 'Sec-Fetch-Site: same-origin')
+answers 403 /api/overview "${browser[@]}" --header 'Host: foreign.example:15672'
+answers 200 /api/overview "${browser[@]}"
 docker exec $name sh -c 'rabbitmq-diagnostics -q ping && rabbitmqctl await_startup --timeout 5'
 ! docker exec $name rabbitmqctl join_cluster rabbit@a 2>/dev/null || fail "an unsupported command succeeds"
 ! docker run --rm $name rabbitmq-diagnostics ping 2>/dev/null || fail "ping succeeds without a node"

@@ -9,7 +9,7 @@ import pytest
 from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
 from harness.broker import HOST
-from harness.cluster import Cluster
+from harness.cluster import Cluster, running_cluster
 from harness.dashboard import Dashboard
 from harness.paths import ROOT
 from harness.process import Process, wait_for
@@ -20,6 +20,13 @@ DEFAULT = f"location / {{ proxy_pass {NODE}; }}"
 HOST_WITHOUT_PORT = f"location / {{ proxy_pass {NODE}; proxy_set_header Host $host; }}"
 SUB_PATH = f"location /quorate/ {{ proxy_pass {NODE}/; }}"
 RECIPE = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs" / "http.md").read_text(), re.DOTALL)[0]
+
+
+@pytest.fixture
+def cluster(logs: Path) -> Iterator[Cluster]:
+    """Open, because a request with `X-Forwarded-For`, as from the recipe, otherwise needs a login."""
+    with running_cluster(logs, flags=["open"]) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")
