@@ -1,4 +1,4 @@
-"""The mechanism that Proton chooses if it has a client certificate. A password that it has is never passed over."""
+"""The mechanism that Proton chooses if it has a client certificate. Its password is never passed over."""
 
 from collections.abc import Iterator
 from pathlib import Path
