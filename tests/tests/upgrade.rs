@@ -2,6 +2,7 @@
 //!
 //! The ignored tests need a released binary. `just upgrade` builds each release with `.ci/released` and runs them.
 
+mod secret;
 mod streams;
 
 use std::fs;

@@ -174,6 +174,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     }
 
     // Probes are answered while the first user waits for a leader.
+    broker.set_starting(true);
     let (mut gateways, for_clients) = listeners.serve_health(&broker);
     let _security = security::start(&config, &node, hangups);
     let mut closing = Box::pin(security::close_peer_port(&config, &broker));
@@ -191,6 +192,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
 
     // Serve until a signal or a failure.
     gateways.serve_clients(for_clients, &broker);
+    broker.set_starting(false);
     let signal = tokio::select! {
         signal = signals.next() => signal,
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),

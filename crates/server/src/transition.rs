@@ -58,6 +58,9 @@ pub(crate) async fn before_clients(
     transition: &Transition,
     broker: &Broker,
 ) -> Result<(), Fatal> {
+    if !transition.is_running() && broker.status().cluster_id.is_some() {
+        return Ok(());
+    }
     let checked = tokio::time::timeout(CHECK_LOGINS_WITHIN, check_logins(config, transition, broker));
     checked.await.unwrap_or(Ok(()))
 }

@@ -230,6 +230,8 @@ sample 'cluster snapshot'
 sample 'cluster backup' backup
 sample 'definitions export' definitions.json
 sample 'definitions import' definitions.json
+# The file has users, so logins are required now.
+"$quorate" auth disable --api-token "$api_token" >/dev/null
 sample migrate --dry-run --from-amqp "$AMQP_ADDRESS"
 # One publish at a time, so that deliveries arrive before the last confirm ends the phase.
 output=$("$quorate" bench --endpoint "$QUORATE_ENDPOINT" --count 200 --publishers 1 --window 1 --json)

@@ -16,6 +16,7 @@ async fn a_user_works_in_a_vhost_until_it_is_deleted() -> Result<()> {
     run(0, "vhost add shop")?;
     run(0, "user add ann --password right")?;
     run(1, "user add ann --password other")?;
+    run(0, "permission set ann --vhost shop --all .*")?;
     for (login, vhost, code) in [
         ("ann:wrong", "shop", "ACCESS_REFUSED"),
         ("bob:right", "shop", "ACCESS_REFUSED"),

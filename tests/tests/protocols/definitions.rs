@@ -2,11 +2,13 @@
 
 use anyhow::Result;
 use lapin::types::AMQPValue;
+use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 use serde_json::{Value, json};
 
 use super::Nodes;
 use crate::amqp::{consume, declare, next, table, text};
+use crate::security::cluster_secret::operator;
 
 /// The hash is of the password `test12`.
 fn supported() -> Value {
@@ -34,11 +36,28 @@ fn supported() -> Value {
     })
 }
 
+const SECRET: &str = "0123456789abcdef0123456789abcdef";
+
+async fn start(count: usize) -> Result<Nodes> {
+    let with_secret =
+        |builder: quorate_test_cluster::Builder, node| builder.env_of(node, "QUORATE_CLUSTER_SECRET", SECRET);
+    let builder = (0..count).fold(Cluster::builder(count), with_secret);
+    Nodes::of(builder.client(operator(&SECRET.parse().unwrap())), count).await
+}
+
+/// Imported users require logins, and these tests have none.
+async fn end_logins(nodes: &Nodes) -> Result<()> {
+    nodes.cluster().client().await?.set_auth_enabled(false).await?;
+    let is_open = async || (nodes.http(0, "GET /api/whoami", "").await.ok()?.status == 200).then_some(());
+    nodes.cluster().wait_until("the end of logins", is_open).await
+}
+
 async fn import(nodes: &Nodes, query: &str, file: &Value) -> Result<Value> {
     let response = nodes
         .http(0, &format!("POST /api/v1/definitions{query}"), file.to_string())
         .await?;
     assert_eq!(response.status, 200, "{}", response.json);
+    end_logins(nodes).await?;
     Ok(response.json)
 }
 
@@ -57,14 +76,14 @@ fn total(report: &Value, outcome: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_is_idempotent_and_its_export_gives_the_same_cluster() -> Result<()> {
-    let (first, second) = tokio::try_join!(Nodes::start(3), Nodes::start(1))?;
+    let (first, second) = tokio::try_join!(start(3), start(1))?;
     let empty = export(&first).await?;
     assert_eq!(
         total(&import(&first, "?dry_run=true", &supported()).await?, "created"),
         13
     );
     assert_eq!(export(&first).await?, empty);
-    let notes = json!(["permissions and topic permissions take effect with `quorate auth enable`"]);
+    let notes = json!(["the file has users, so every client needs a login after the import"]);
     let report = import(&first, "", &supported()).await?;
     let is_difference = |note: &Value| note.to_string().starts_with("\"unlike in RabbitMQ 4.2, ");
     let all = report["notes"].as_array().cloned().unwrap_or_default();
@@ -110,7 +129,7 @@ async fn an_import_is_idempotent_and_its_export_gives_the_same_cluster() -> Resu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_rabbitmq_lacks_survives_an_export_and_an_import_through_a_follower() -> Result<()> {
-    let (first, second) = tokio::try_join!(Nodes::start(1), Nodes::start(3))?;
+    let (first, second) = tokio::try_join!(start(1), start(3))?;
     let setup = r#"PUT /api/vhosts/v {"default_queue_type":"quorum"}
         PUT /api/cluster-name {"name":"west"}
         PUT /api/users/ann {"password":"right","tags":"administrator"}
@@ -154,6 +173,7 @@ async fn what_rabbitmq_lacks_survives_an_export_and_an_import_through_a_follower
         .http(follower, "POST /api/definitions", exported.to_string())
         .await?;
     assert_eq!(imported.status, 204, "{}", imported.json);
+    end_logins(&second).await?;
     assert_eq!(export(&second).await?, exported);
     for (path, parts) in [
         ("v1/queues/native?vhost=v", &["/settings", "/paused"][..]),
@@ -209,7 +229,7 @@ async fn what_rabbitmq_lacks_survives_an_export_and_an_import_through_a_follower
 
 #[tokio::test(flavor = "multi_thread")]
 async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<()> {
-    let nodes = Nodes::start(1).await?;
+    let nodes = start(1).await?;
     nodes
         .cluster()
         .client()
@@ -274,12 +294,14 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
             .output
             .contains("x-recent-history")
     );
+    end_logins(&nodes).await?;
     assert!(
         run(0, &["definitions", "export", &path])?
             .error
             .contains("max_deliveries 7")
     );
     run(0, &["definitions", "import", &path])?;
+    end_logins(&nodes).await?;
     for malformed in ["", "[]", "{}", r#"{"queues":[{"name":5}]}"#] {
         assert_eq!(
             nodes.http(0, "POST /api/v1/definitions", malformed).await?.status,
@@ -292,7 +314,7 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_default_exchange_and_exclusive_queues_are_skipped() -> Result<()> {
-    let nodes = Nodes::start(1).await?;
+    let nodes = start(1).await?;
     let (_connection, channel) = nodes.amqp.channel(0).await?;
     let exclusive = lapin::options::QueueDeclareOptions {
         exclusive: true,

@@ -53,13 +53,15 @@ async fn nodes_that_start_together_turn_logins_on_and_never_reset_the_password()
         .send()
         .await?;
 
-    // An empty node turns logins on again.
+    // Nor does a node with a new disk, which would bring back a deleted administrator.
+    cluster.set_client(Client::builder());
+    cluster.client().await?.delete_user("root").await?;
     cluster.kill(1).await?;
     cluster.wipe(1)?;
     cluster.restart(1).await?;
     cluster.ready().await?;
-    refuses_anonymous_callers(&cluster, 1).await?;
-    cluster.client().await?.declare_queue("closed").send().await?;
+    let access = cluster.client().await?.describe_access().await?;
+    assert!(access.users.iter().all(|user| user.name != "root"), "{access:?}");
     Ok(())
 }
 

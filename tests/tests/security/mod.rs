@@ -2,6 +2,8 @@
 
 mod amqp1;
 mod closing;
+pub(crate) mod cluster_secret;
+mod defaults;
 mod drop_in;
 mod initial_admin;
 mod issuers;
@@ -61,7 +63,7 @@ fn permissions(patterns: [&str; 3]) -> Permissions {
     }
 }
 
-fn reason<T>(result: quorate_client::Result<T>) -> Result<Reason> {
+pub(crate) fn reason<T>(result: quorate_client::Result<T>) -> Result<Reason> {
     let error = result.err().context("it was done")?;
     error
         .reason()
@@ -88,7 +90,7 @@ fn log(cluster: &Cluster, node: usize) -> String {
     std::fs::read_to_string(cluster.log_file(node)).unwrap_or_default()
 }
 
-async fn logged(cluster: &Cluster, node: usize, text: &str) -> Result<()> {
+pub(crate) async fn logged(cluster: &Cluster, node: usize, text: &str) -> Result<()> {
     let what = format!("{text:?} in the log of node {node}");
     cluster
         .wait_until(&what, async || log(cluster, node).contains(text).then_some(()))

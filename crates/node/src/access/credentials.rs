@@ -24,6 +24,10 @@ const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 
 const WRONG_TOKEN: &str = "the API token is unknown, revoked or expired";
 
+/// The operator's login has the form of an API token too.
+const UNKNOWN_TOKEN: &str =
+    "the API token is unknown, revoked or expired, or the cluster secret is not this node's";
+
 /// The credentials that a caller presents.
 #[derive(Clone, Debug)]
 pub enum Credentials {
@@ -136,7 +140,7 @@ impl Login {
                 self.access
                     .find(|state| by_token(state, &token.0))
                     .await
-                    .and_then(|found| found.map(Some).ok_or(refused(WRONG_TOKEN))),
+                    .and_then(|found| found.map(Some).ok_or(refused(UNKNOWN_TOKEN))),
             ),
             Credentials::Certificate(name) => (
                 Some(name),

@@ -11,7 +11,16 @@ impl Broker {
     /// Ok if the node [can serve](Self::can_serve) and has [caught up](Self::caught_up); otherwise why not.
     pub fn ready(&self) -> Result<(), String> {
         self.can_serve()?;
-        self.caught_up()
+        self.caught_up()?;
+        match self.services.is_starting.load(Ordering::Relaxed) {
+            true => Err("is checking its logins, or setting up its first user or its definitions".to_owned()),
+            false => Ok(()),
+        }
+    }
+
+    /// A node is not ready while its program keeps clients waiting.
+    pub fn set_starting(&self, is_starting: bool) {
+        self.services.is_starting.store(is_starting, Ordering::Relaxed);
     }
 
     /// Ok if this node can serve requests, or redirect them, and is not stalled; otherwise why not.

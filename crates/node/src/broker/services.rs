@@ -45,6 +45,8 @@ pub(crate) struct Services {
     pub(super) head_timestamps: HeadTimestamps,
     /// See [`Broker::caught_up`](super::Broker::caught_up).
     pub(super) has_caught_up: AtomicBool,
+    /// See [`Broker::set_starting`](super::Broker::set_starting).
+    pub(super) is_starting: AtomicBool,
     /// Held during a salvage. It has the target that has refused the last one.
     pub(super) salvaging: tokio::sync::Mutex<Option<Target>>,
     pub(super) import_locks: ImportLocks,
@@ -78,6 +80,7 @@ impl Services {
             turns: Turns::default(),
             pauses: Pauses::default(),
             head_timestamps: HeadTimestamps::default(),
+            is_starting: AtomicBool::new(false),
             has_caught_up: AtomicBool::new(false),
             salvaging: tokio::sync::Mutex::default(),
             import_locks: ImportLocks::default(),

@@ -14,6 +14,8 @@ use tokio::time::{sleep, timeout};
 use super::drivers::{Amqp, Body, Caller, Driver, Line, Operation, refused};
 use super::{PASSWORD, PROTOCOLS, Secured, all};
 use crate::amqp::{self, PATIENCE, table};
+use crate::protocols::Nodes;
+use crate::security::cluster_secret::{Secrets, operator};
 
 const SMALL: Body = Body::Bytes(1);
 
@@ -47,6 +49,33 @@ async fn on_a_current_node() -> Result<()> {
         check!(purge_of_a_reader_leaves_the_history(cluster)).await,
     ];
     all("\n", outcomes)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_a_new_node_on_a_network() -> Result<()> {
+    let secrets = Secrets::new()?;
+    let nodes = Nodes::of(secrets.on_a_network(1)?.client(operator(&secrets.first)), 1).await?;
+    let root = nodes.cluster().client().await?;
+    let cluster = &Secured { nodes, root };
+    let outcomes = [
+        check!(publishes_and_receives(cluster)).await,
+        check!(anonymous_callers_and_guest_are_refused(cluster)).await,
+    ];
+    all("\n", outcomes)
+}
+
+async fn anonymous_callers_and_guest_are_refused<D: Driver>(cluster: &Secured) -> Result<()> {
+    let user = cluster.user().await?;
+    for secret in [None, Some("guest".to_owned())] {
+        let stranger = Caller {
+            user: "guest".to_owned(),
+            secret,
+            ..user.clone()
+        };
+        ensure!(D::publisher(&stranger, SMALL).await.is_err(), "it may publish");
+        ensure!(D::consumer(&stranger).await.is_err(), "it may consume");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,121 @@
+//! A cluster of the last release, on a network, gets its secret in a rolling upgrade.
+
+use anyhow::{Result, ensure};
+use quorate_client::{Client, Message, Role};
+use quorate_test_cluster::Cluster;
+use quorate_tests::{faults, program};
+use quorate_tls::ClusterSecret;
+
+use super::{NEWEST, released, wait_for_version};
+use crate::security::cluster_secret::{Secrets, pending_secret, refuses_a_stranger};
+use crate::security::logged;
+
+/// Each running node leads once, so every link works in both directions. Returns the number of messages that it has published.
+async fn is_whole(cluster: &Cluster) -> Result<u64> {
+    cluster.ready().await?;
+    let (client, mut count) = (cluster.client().await?, 0);
+    for node in (0..3).filter(|node| cluster.is_running(*node)) {
+        faults::lead(cluster, &client, node).await?;
+        client.publish("jobs", Message::new("job")).await?;
+        count += 1;
+    }
+    Ok(count)
+}
+
+async fn start_released(secrets: &Secrets, is_open: bool) -> Result<Option<Cluster>> {
+    let mut builder = secrets.on_a_network(3)?.binary(released()?);
+    for node in 0..3 {
+        builder = builder.env_of(node, "QUORATE_AUTO_JOIN", "true");
+        if is_open {
+            builder = builder.env_of(node, "QUORATE_OPEN", "true");
+        }
+    }
+    let cluster = builder.start().await?;
+    if !cluster.details(0).await?.version.starts_with("0.6.") {
+        return Ok(None);
+    }
+    wait_for_version(&cluster, 6).await?;
+    cluster.client().await?.declare_queue("jobs").send().await?;
+    Ok(Some(cluster))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn the_released_binary_stays_a_member_until_all_have_the_same_secret() -> Result<()> {
+    let (old, new, secrets) = (released()?, program::path()?, Secrets::new()?);
+    let Some(mut cluster) = start_released(&secrets, true).await? else {
+        return Ok(());
+    };
+    // The first upgraded node has lost its disk.
+    cluster.kill(0).await?;
+    cluster.wipe(0)?;
+    cluster.set_binary(0, &new);
+    cluster.restart(0).await?;
+    let mut published = is_whole(&cluster).await?;
+
+    // A node is rolled back, and another is down.
+    for binary in [&old, &new] {
+        cluster.set_binary(0, binary);
+        cluster.restart(0).await?;
+        published += is_whole(&cluster).await?;
+    }
+    cluster.kill(2).await?;
+    cluster.set_binary(1, &new);
+    cluster.restart(1).await?;
+    published += is_whole(&cluster).await?;
+
+    // The last node gets a wrong secret.
+    secrets.give(2, &ClusterSecret::generate())?;
+    cluster.set_binary(2, &new);
+    cluster.restart(2).await?;
+    published += is_whole(&cluster).await?;
+    let names_the_node = async || {
+        let problem = pending_secret(&cluster, 0).await.ok()??;
+        problem.ends_with("its cluster secret from node-2").then_some(())
+    };
+    cluster.wait_until("a finding", names_the_node).await?;
+    wait_for_version(&cluster, 6).await?;
+
+    secrets.give(2, &secrets.first)?;
+    cluster.restart(2).await?;
+    wait_for_version(&cluster, NEWEST).await?;
+    published += is_whole(&cluster).await?;
+    assert_eq!(
+        cluster.client().await?.describe_queue("jobs").await?.counts.ready,
+        published
+    );
+    refuses_a_stranger(&cluster, "", "this port needs the cluster secret").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn the_clients_of_the_released_binary_are_not_locked_out_unasked() -> Result<()> {
+    let (new, secrets) = (program::path()?, Secrets::new()?);
+    let Some(mut cluster) = start_released(&secrets, false).await? else {
+        return Ok(());
+    };
+    cluster.set_binary(0, &new);
+    for has_new_disk in [false, true] {
+        if has_new_disk {
+            cluster.wipe(0)?;
+        }
+        // It may exit before this has seen it listen.
+        if cluster.restart(0).await.is_ok() {
+            ensure!(cluster.wait_exit(0).await?.code() == Some(2));
+        }
+        logged(&cluster, 0, "start this node with --open").await?;
+        is_whole(&cluster).await?;
+    }
+
+    // The node learns of this only from the others.
+    let anonymous = cluster.client().await?;
+    anonymous.add_user("root", Some("s3cret"), Role::Admin).await?;
+    anonymous.set_auth_enabled(true).await?;
+    cluster.set_client(Client::builder().password("root", "s3cret"));
+    for node in 0..3 {
+        cluster.set_binary(node, &new);
+        cluster.restart(node).await?;
+        is_whole(&cluster).await?;
+    }
+    wait_for_version(&cluster, NEWEST).await
+}
