@@ -87,11 +87,11 @@ pub(crate) struct Settings {
     /// Port for ZeroMQ SUB sockets, usually 7406; 0 picks one [default: none]
     #[arg(long, value_name = "PORT")]
     pub(crate) zmq_out_port: Option<u16>,
-    /// Web pages that may use the HTTP API, such as `https://app.example.com` [default: none]
+    /// Further origins whose pages may call the HTTP ports, such as `https://app.example.com` [default: none]
     #[arg(long, value_name = "ORIGIN,…")]
     #[serde(deserialize_with = "list")]
     pub(crate) web_origin: Option<Vec<String>>,
-    /// Further domain names under which the HTTP API serves callers without a login; * is any [default: none]
+    /// Further domain names under which the HTTP ports serve callers without a login, and browsers that log in as guest:guest; * is any [default: none]
     #[arg(long, value_name = "NAME,…")]
     #[serde(deserialize_with = "list")]
     pub(crate) web_host: Option<Vec<String>>,
@@ -130,7 +130,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "FILE")]
     #[serde(deserialize_with = "path")]
     pub(crate) tls_key: Option<PathBuf>,
-    /// The CA of the nodes. Any holder of a server certificate from it may join
+    /// The CA of the nodes. Any holder of a server certificate from it that names a host may join
     #[arg(long, value_name = "FILE")]
     #[serde(deserialize_with = "path")]
     pub(crate) tls_ca: Option<PathBuf>,
