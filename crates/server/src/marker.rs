@@ -2,8 +2,9 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+
+use quorate_node::private;
 
 use crate::exit::{Exit, Fatal};
 
@@ -16,13 +17,7 @@ pub(crate) async fn store(path: PathBuf, content: String) -> Result<(), Fatal> {
 /// Replaces a file durably and whole. Only its owner can read it.
 pub(crate) fn write(path: &Path, content: &str) -> Result<(), Fatal> {
     let new = path.with_extension("new");
-    let created = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new);
-    let written = created.and_then(|mut file| {
+    let written = private::create_file(&new).and_then(|mut file| {
         file.write_all(content.as_bytes())?;
         file.sync_all()?;
         fs::rename(&new, path)?;

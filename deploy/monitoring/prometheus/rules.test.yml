@@ -266,6 +266,18 @@ tests:
           - exp_labels: { severity: warning, instance: a, kind: too-few-voters }
             exp_annotations: { summary: "The cluster of a has too few voters. Run `quorate cluster status`." }
 
+  - name: a pending secret, for longer than a rolling restart takes
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="secret-pending"}', values: 1x61 }
+    alert_rule_test:
+      - { alertname: QuorateSecretPending, eval_time: 59m }
+      - alertname: QuorateSecretPending
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: secret-pending }
+            exp_annotations: { summary: "The peer port of a accepts more than the cluster secret. Run `quorate cluster status`." }
+
   - name: a limit that is nearly reached
     interval: 1m
     input_series:

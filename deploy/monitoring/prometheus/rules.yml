@@ -206,6 +206,13 @@ groups:
         annotations:
           summary: "The cluster of {{ $labels.instance }} has too few voters. Run `quorate cluster status`."
 
+      - alert: QuorateSecretPending
+        expr: quorate_node_finding{kind="secret-pending"} == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The peer port of {{ $labels.instance }} accepts more than the cluster secret. Run `quorate cluster status`."
+
       - alert: QuorateIssuerUnavailable
         expr: quorate_node_finding{kind="issuer-unavailable"} == 1
         for: 5m
