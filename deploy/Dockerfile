@@ -61,7 +61,8 @@ RUN ln -s rabbitmq-diagnostics /usr/local/bin/rabbitmqctl \
  && groupadd --system --non-unique --gid 999 rabbitmq \
  && useradd --system --non-unique --uid 999 --gid rabbitmq --no-create-home --home-dir /var/lib/rabbitmq rabbitmq \
  && install -d -o rabbitmq -g rabbitmq -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia /var/log/rabbitmq \
-    /etc/rabbitmq /etc/rabbitmq/conf.d
+    /etc/rabbitmq /etc/rabbitmq/conf.d \
+ && echo 'loopback_users = none' >/etc/rabbitmq/conf.d/10-defaults.conf
 VOLUME /var/lib/rabbitmq
 EXPOSE 5671 5672 15671 15672 15692
 # The data is below both directories that compose files mount. No address depends on the container's host name.

@@ -42,11 +42,13 @@ pub(crate) async fn run(args: AuthArgs, context: &Context) -> Result<(), Failure
                 .iter()
                 .fold(json!({ "enabled": enabled }), json::with_commit)
         },
-        || {
-            format!(
-                "authentication is {}\n",
-                if enabled { "enabled" } else { "disabled" }
-            )
+        || match (commit.is_some(), enabled) {
+            (true, true) => "authentication is enabled\n".to_owned(),
+            (false, true) => {
+                "clients need a login, by a rule of the cluster or because the leader listens on a network without --open\n"
+                    .to_owned()
+            }
+            (_, false) => "authentication is disabled\n".to_owned(),
         },
     )
 }

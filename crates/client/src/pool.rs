@@ -356,7 +356,7 @@ impl Pool {
         let (mut roles, mut unreachable) = (Vec::new(), BTreeMap::new());
         // The term and the advertised address of the newest leader that a node has named.
         let mut named: Option<(u64, String)> = None;
-        let (mut refused, mut is_admitted) = (None, false);
+        let (mut refused, mut is_admitted) = (BTreeMap::new(), false);
         loop {
             let next = match decide_at {
                 None => probes.next().await,
@@ -366,7 +366,7 @@ impl Pool {
             let status = match answer {
                 Ok(status) => status,
                 Err(Error::Refused(refusal)) => {
-                    refused = Some((address, *refusal));
+                    refused.insert(address, *refusal);
                     continue;
                 }
                 Err(Error::Unreachable { cause, .. }) => {
@@ -391,8 +391,14 @@ impl Pool {
                 decide_at.get_or_insert_with(|| Instant::now() + GRACE);
             }
         }
-        // Treat a node that refuses the login as the leader, so that the call sent there fails with the reason.
-        let (refusing, refusal) = refused.filter(|_| !is_admitted).unzip();
+        // Treat a node that refuses the login as the leader, so that the call sent there fails with the reason. If other nodes
+        // admit the login, as while a cluster secret changes, only the leader that they name counts.
+        let refused = match is_admitted {
+            true => (named.as_ref().filter(|_| best.is_none()))
+                .and_then(|(_, leader)| refused.remove_entry(bare(leader))),
+            false => refused.pop_first(),
+        };
+        let (refusing, refusal) = refused.unzip();
         self.lock().refusal = refusal;
         best.map(|(_, address)| address).or(refusing).ok_or_else(|| {
             why_no_leader(

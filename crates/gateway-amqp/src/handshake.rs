@@ -80,7 +80,8 @@ pub(crate) async fn before<T>(deadline: Instant, part: impl Future<Output = Resu
 
 /// What follows the protocol header of 0-9-1.
 pub(crate) async fn open(wire: &mut Wire, broker: &Broker, config: &Config) -> Result<Opened> {
-    let mechanisms = config.sasl.offered(broker).join(" ");
+    let has_password = wire.during(broker.certificate_user_has_password()).await?;
+    let mechanisms = config.sasl.offered(has_password).join(" ");
     wire.send(0, AMQPMethod::Start(start(&mechanisms)));
     let AMQPMethod::StartOk(mut start_ok) = next_method(wire)
         .await
@@ -233,7 +234,7 @@ async fn login(
             return Err(Code::AccessRefused.because("EXTERNAL needs a client certificate with a common name"));
         }
         _ => {
-            let offered = sasl.offered(broker).join(" or ");
+            let offered = sasl.offered(None).join(" or ");
             return Err(Code::CommandInvalid
                 .because(format_args!("there is no mechanism {mechanism:?}; use {offered}")));
         }

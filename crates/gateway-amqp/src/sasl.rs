@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use quorate_node::Broker;
 use quorate_node::access::Credentials;
 use quorate_node::types::{GUEST, Secret};
 
@@ -26,6 +25,8 @@ pub struct Sasl {
     pub disabled: BTreeSet<Mechanism>,
     /// What [`Mechanism::Anonymous`] stands for. None = as in RabbitMQ, the default user with the default password.
     pub anonymous: Option<Credentials>,
+    /// The operator has listed [`Mechanism::External`] in RabbitMQ's configuration, so it is offered to every user of a certificate.
+    pub lists_external: bool,
 }
 
 impl Mechanism {
@@ -49,6 +50,7 @@ impl Sasl {
     pub const DEFAULT: Self = Self {
         disabled: BTreeSet::new(),
         anonymous: None,
+        lists_external: false,
     };
 
     /// The mechanism of this name, unless it is disabled.
@@ -57,9 +59,16 @@ impl Sasl {
         mechanism.filter(|mechanism| !self.disabled.contains(mechanism))
     }
 
-    /// The names that AMQP 0-9-1 offers to the client of `broker`.
-    pub(crate) fn offered(&self, broker: &Broker) -> Vec<&'static str> {
-        let is_usable = |mechanism| mechanism != Mechanism::External || broker.certificate_name().is_some();
+    /// Some clients take `EXTERNAL` whenever it is offered, and then never send the password that they were given. So it is offered only
+    /// where no password could be meant. `has_password` is None unless the client's certificate names a user.
+    pub(crate) fn offers_external(&self, has_password: Option<bool>) -> bool {
+        has_password.is_some_and(|has_password| !has_password || self.lists_external)
+            && !self.disabled.contains(&Mechanism::External)
+    }
+
+    /// The names that AMQP 0-9-1 offers.
+    pub(crate) fn offered(&self, has_password: Option<bool>) -> Vec<&'static str> {
+        let is_usable = |mechanism| mechanism != Mechanism::External || self.offers_external(has_password);
         let offered = Mechanism::ALL.into_iter().filter(|&mechanism| {
             mechanism != Mechanism::Anonymous && is_usable(mechanism) && !self.disabled.contains(&mechanism)
         });

@@ -81,6 +81,7 @@ impl Guard {
     fn check<B>(&self, request: &Request<B>, logins: &Logins) -> Result<UnknownHost, String> {
         let (host, path) = (host_of(request), request.uri().path());
         let is_browser = is_browser(request.headers());
+        let may_be_browser = is_browser || may_be_disguised(request.headers());
         let is_probe = matches!(path, LIVE_PATH | READY_PATH);
         let (is_file, checks_all_clients, is_open) = match self.content {
             Content::Api { is_file, .. } => (is_file(path), !is_probe, false),
@@ -89,20 +90,20 @@ impl Guard {
         let needs_login = || !is_open && !logins.anonymous().has_role(Role::User);
         let unknown_host = host.filter(|host| !self.sites.has_host(host));
         if let Some(host) = unknown_host
-            && (is_browser || checks_all_clients)
+            && (may_be_browser || checks_all_clients)
             && !needs_login()
         {
             return Err(format!(
                 "this node is not known as {host:?}; start it with that name in --web-host"
             ));
         }
-        if !is_browser {
+        if !may_be_browser {
             return Ok(UnknownHost(None));
         }
         // They change nothing, and without CORS a foreign page cannot read them.
         let is_public = matches!(*request.method(), Method::GET | Method::HEAD) && (is_file || is_probe);
         let mut page_host = unknown_host;
-        if !is_public && !self.is_from_trusted_page(request) {
+        if is_browser && !is_public && !self.is_from_trusted_page(request) {
             let proxy = proxied_origin(request.headers(), &self.sites, needs_login);
             let proxy = proxy.ok_or_else(|| foreign_page(request))?;
             page_host = page_host.or(Some(proxy).filter(|host| !self.sites.has_host(host)));
@@ -124,8 +125,8 @@ impl Guard {
         }
         match text(headers, "sec-fetch-site") {
             "same-origin" => true,
-            // The user has typed the address. A prefetch that a page asks for has the same value.
-            "none" => !headers.contains_key("sec-purpose"),
+            // The user has typed an address. A foreign site's redirect keeps this value, and some `GET`s of the API change data.
+            "none" => matches!(self.content, Content::Metrics { .. }),
             "" if is_from_dashboard(headers) => true,
             _ => self.is_trusted(text(headers, "referer"), request),
         }
@@ -178,19 +179,19 @@ impl ResponseHeaders {
     }
 }
 
-/// Over plain HTTP to another machine, a browser sends no `Sec-Fetch` headers, and a page can suppress `Referer`. On a
-/// same-origin request it can also replace `User-Agent`, but it cannot remove `Accept-Language`.
+/// Over plain HTTP to another machine, a browser sends no `Sec-Fetch` headers, and a page can suppress `Referer`.
 fn is_browser(headers: &HeaderMap) -> bool {
     let has = |name: &str| headers.contains_key(name);
     let agent = text(headers, "user-agent");
     let is_tool = agent.contains("PowerShell/") || agent.contains("(compatible;");
-    // The `fetch` of Node.js sends `Accept-Language` with this header, which no page can set.
-    let is_node_js = has("sec-fetch-mode");
-    has("origin")
-        || has("referer")
-        || has("sec-fetch-site")
-        || (agent.starts_with("Mozilla/") && !is_tool)
-        || (has("accept-language") && !is_node_js)
+    has("origin") || has("referer") || has("sec-fetch-site") || (agent.starts_with("Mozilla/") && !is_tool)
+}
+
+/// On a same-origin request, as after DNS rebinding, a page can also replace `User-Agent`. It cannot remove `Accept-Language`, but other
+/// clients send that too, so only their `Host` is checked.
+fn may_be_disguised(headers: &HeaderMap) -> bool {
+    // The `fetch` of Node.js sends it with this header, which no page can set.
+    headers.contains_key(header::ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode")
 }
 
 /// A page of another origin needs a preflight to set a header, and that is refused.
@@ -235,7 +236,7 @@ fn foreign_page<B>(request: &Request<B>) -> String {
         ),
         None => format!(
             "the browser does not show that a page of {host:?} has made this request; use the dashboard, or a client \
-             such as curl, without a browser's User-Agent and Accept-Language"
+             such as curl, without a browser's User-Agent"
         ),
     }
 }

@@ -150,8 +150,10 @@ impl Bootstrap {
         // An own address that does not answer to itself counts twice, and is found out below.
         let peers = self.config.peers.len() + usize::from(!listed);
         // While a cluster calls this node, no other node may count it in for a new one.
-        let is_called =
-            (called_by.as_ref()).is_some_and(|(_, hello)| hello.as_ref().map_or(true, |it| it.initialized));
+        let refused_member = self.pool.transport().refused_member();
+        let is_called = refused_member.is_some()
+            || (called_by.as_ref())
+                .is_some_and(|(_, hello)| hello.as_ref().map_or(true, |it| it.initialized));
         {
             let mut seen = self.seen.lock();
             seen.ids = if is_called { BTreeSet::new() } else { ids.clone() };
@@ -173,6 +175,12 @@ impl Bootstrap {
         if let Some((address, Err(_))) = &called_by {
             return format!(
                 "waiting for an answer from {address}, whose cluster had a member at this address"
+            );
+        }
+        if let Some(address) = refused_member {
+            return format!(
+                "forming no cluster, because the node at {address} belongs to one and calls this address without this node's \
+                 secret: give this node that cluster's secret and its members as peers, or else stop that node"
             );
         }
         if !silent.is_empty() {

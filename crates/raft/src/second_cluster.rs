@@ -4,16 +4,25 @@
 //! and start while the other members cannot reach them. Those call their addresses once a second, which is how they learn of it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
+use quorate_core::ids::NodeId;
+use tokio::sync::watch;
 
 use crate::bootstrap::{self, SeenPeers};
 use crate::membership::Membership;
+use crate::monitor::Findings;
+use crate::network::pool::Pool;
 use crate::state_machine::members;
 use crate::survey::Survey;
 
 /// The finding stands for this many rounds of the monitor after the last call of the other cluster.
 const VALID_ROUNDS: u32 = 3;
+
+/// An empty node hears two such calls before it would form a cluster.
+const CALL_SILENT_EVERY: Duration = Duration::from_millis(500);
 
 pub(crate) struct SecondCluster {
     seen: Arc<Mutex<SeenPeers>>,
@@ -46,6 +55,23 @@ impl SecondCluster {
             self.found = (rounds > 1).then(|| (problem, rounds - 1));
         }
         self.found.as_ref().map(|(problem, _)| problem.clone())
+    }
+}
+
+/// An empty node with another secret cannot read the members' calls. So they call it `lenient`ly too, which keeps it from
+/// [forming](crate::Transport::refused_member) a cluster.
+pub(crate) async fn call_silent_members(
+    cluster: Membership,
+    lenient: Pool,
+    findings: watch::Receiver<Findings>,
+) {
+    loop {
+        let silent = findings.borrow().unreachable.clone().unwrap_or_default();
+        let mut members = members(&cluster.effective());
+        members.retain(|id, _| silent.contains(&NodeId(*id)));
+        let calls = (members.values())
+            .map(|it| bootstrap::hello(&lenient, &cluster.identity, None, &it.peer_address));
+        join(join_all(calls), tokio::time::sleep(CALL_SILENT_EVERY)).await;
     }
 }
 

@@ -17,7 +17,7 @@ use crate::bootstrap::ANSWER_WITHIN;
 use crate::error::Failure;
 use crate::identity::ClusterId;
 use crate::membership::Membership;
-use crate::network::pool::ChannelKind;
+use crate::network::pool::{ChannelKind, Pool};
 use crate::state_machine::members;
 
 /// As often as the monitor calls a member, so that an empty node hears of the cluster before it forms one.
@@ -138,14 +138,15 @@ impl Membership {
     }
 
     /// While this node leads, calls the addresses of superseded clusters that no member has now, and the learners, which may be
-    /// survivors that do not know this node.
-    pub(crate) async fn tell_superseded(self) {
+    /// survivors that do not know this node. They may have been down while this cluster got its secret, so the calls are `lenient`.
+    pub(crate) async fn tell_superseded(self, lenient: Option<Pool>) {
+        let pool = lenient.as_ref().unwrap_or(&self.pool);
         loop {
-            join(self.tell_once(), tokio::time::sleep(CALL_EVERY)).await;
+            join(self.tell_once(pool), tokio::time::sleep(CALL_EVERY)).await;
         }
     }
 
-    async fn tell_once(&self) {
+    async fn tell_once(&self, pool: &Pool) {
         let Ok(membership) = self.lead() else { return };
         let ((superseded, successor), mut addresses) = {
             let state = self.state.broker.read();
@@ -171,7 +172,7 @@ impl Membership {
             ..wire::HelloRequest::default()
         };
         let calls = addresses.iter().map(async |address| {
-            let mut client = self.pool.client(None, address, ChannelKind::Forward)?;
+            let mut client = pool.client(None, address, ChannelKind::Forward)?;
             let hello = tokio::time::timeout(ANSWER_WITHIN, client.hello(request.clone())).await;
             let hello = hello.ok()?.ok()?.into_inner();
             self.note_former_member(hello.node?.node_id, address, &hello.cluster_id, &hello.superseded);

@@ -15,11 +15,9 @@ use quorate_core::MachineVersion;
 use quorate_proto::internal as wire;
 
 use crate::bootstrap;
-use crate::config::Config;
 use crate::membership::Membership;
 use crate::network::pool::Pool;
 use crate::state_machine::members;
-use crate::transport::Tcp;
 use crate::versions::from_wire;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
@@ -40,7 +38,10 @@ pub enum Stage {
         hold: Option<String>,
     },
     /// Machine version 7 is in force.
-    Over,
+    Over {
+        /// The node has been in the transition since its start.
+        has_run: bool,
+    },
 }
 
 impl Transition {
@@ -67,24 +68,40 @@ impl Transition {
         matches!(*self.0.lock(), Stage::Running { .. })
     }
 
+    /// Whether the node is in the transition, or has been since its start.
+    #[must_use]
+    pub fn has_run(&self) -> bool {
+        matches!(
+            *self.0.lock(),
+            Stage::Running { .. } | Stage::Over { has_run: true }
+        )
+    }
+
+    /// Ends it for good.
+    pub fn end(&self) {
+        let has_run = self.has_run();
+        self.set(Stage::Over { has_run });
+    }
+
     /// See [`Stage::Running`].
     #[must_use]
     pub fn hold(&self) -> Option<String> {
         match &*self.0.lock() {
             Stage::Running { hold } => hold.clone(),
-            Stage::New | Stage::Over => None,
+            Stage::New | Stage::Over { .. } => None,
         }
     }
 }
 
 /// Begins the transition on a new node that replaces or joins the members of an older cluster.
-pub(crate) async fn begin_in_older_cluster(cluster: Membership, config: Config, transition: Transition) {
-    let plain = Pool::new(&Config {
-        transport: Arc::new(Tcp),
-        ..config.clone()
-    });
+pub(crate) async fn begin_in_older_cluster(
+    cluster: Membership,
+    listed: Vec<String>,
+    lenient: Option<Pool>,
+    transition: Transition,
+) {
     while cluster.state.broker.read().machine_version() < Transition::ENDS_AT {
-        if !transition.is_running() && cluster.is_in_older_cluster(&config.peers, &plain).await {
+        if !transition.is_running() && cluster.is_in_older_cluster(&listed, lenient.as_ref()).await {
             transition.begin();
         }
         tokio::time::sleep(ASK_EVERY).await;
@@ -94,7 +111,7 @@ pub(crate) async fn begin_in_older_cluster(cluster: Membership, config: Config, 
 impl Membership {
     /// One node that has passed the handshake is believed. An answer in plain text proves nothing, so it takes a majority of the
     /// other nodes at the addresses that the operator has listed.
-    async fn is_in_older_cluster(&self, listed: &[String], plain: &Pool) -> bool {
+    async fn is_in_older_cluster(&self, listed: &[String], lenient: Option<&Pool>) -> bool {
         let members = members(&self.effective()).into_values();
         let mut addresses = Vec::from_iter(members.map(|member| member.peer_address));
         if addresses.is_empty() {
@@ -113,11 +130,12 @@ impl Membership {
         if answers.iter().flatten().any(is_older) {
             return true;
         }
+        let Some(lenient) = lenient else { return false };
         let silent = addresses
             .iter()
             .zip(&answers)
             .filter(|(_, answer)| answer.is_err());
-        let in_plain_text = join_all(silent.map(|(address, _)| ask(plain, address))).await;
+        let in_plain_text = join_all(silent.map(|(address, _)| ask(lenient, address))).await;
         let older = in_plain_text.iter().flatten().filter(|hello| is_older(hello));
         let is_own = |hello: &&wire::HelloResponse| {
             (hello.node.as_ref()).is_some_and(|node| node.node_id == self.identity.node_id)

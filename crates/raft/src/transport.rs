@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -49,6 +49,15 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// Succeeds if the node at a `host:port` has a node certificate or this node's newest secret, or if this node asks for neither.
     fn prove(&self, _address: &str) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+    /// A transport that also dials nodes which lack this node's secret. It is only for `Hello`, and its answers prove nothing. None if
+    /// this one asks for no secret.
+    fn lenient(&self) -> Option<Arc<dyn Transport>> {
+        None
+    }
+    /// The address of a member of some cluster, if it has called without the secret in the last seconds.
+    fn refused_member(&self) -> Option<IpAddr> {
+        None
     }
     /// None if no node of this network can have an older release.
     fn transition(&self) -> Option<&Transition> {

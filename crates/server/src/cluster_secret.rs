@@ -21,6 +21,10 @@ use crate::marker;
 /// One secret in each line, the newest first.
 pub(crate) const KEPT_FILE: &str = "CLUSTER_SECRET";
 
+/// The same for the secrets that were dropped. A recovered cluster dials the nodes that it has superseded with them.
+const RETIRED_FILE: &str = "RETIRED_SECRETS";
+const RETIRED_MAX: usize = 4;
+
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
@@ -58,34 +62,18 @@ pub(crate) fn run(SecretCommand::New { file }: SecretCommand) -> Result<(), Fata
 
 /// The secrets of a starting node, the newest first: the configured one, and those in its data directory.
 pub(crate) fn with_kept(configured: Option<ClusterSecret>, data: &Path) -> Result<Vec<ClusterSecret>, Fatal> {
-    let path = data.join(KEPT_FILE);
-    let damaged = |problem: String| Fatal::new(Exit::Data, format!("{}: {problem}", path.display()));
-    let kept = match fs::read_to_string(&path) {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => String::new(),
-        kept => kept.map_err(|error| damaged(error.to_string()))?,
-    };
-    let mut secrets = Vec::from_iter(configured);
-    for line in kept.lines() {
-        let secret = line.parse().map_err(damaged)?;
-        if !secrets.contains(&secret) {
-            secrets.push(secret);
-        }
-    }
-    Ok(secrets)
+    let mut kept = read(&data.join(KEPT_FILE))?;
+    kept.retain(|secret| Some(secret) != configured.as_ref());
+    Ok(configured.into_iter().chain(kept).collect())
 }
 
 /// Writes the secrets to the data directory of a node that has started.
 pub(crate) async fn keep(secrets: &[ClusterSecret], data: &Path) -> Result<(), Fatal> {
-    let lines = String::from_iter(secrets.iter().map(|secret| format!("{}\n", secret.expose())));
-    let path = data.join(KEPT_FILE);
-    if lines.is_empty()
-        || tokio::fs::read_to_string(&path)
-            .await
-            .is_ok_and(|kept| kept == lines)
-    {
-        return Ok(());
-    }
-    marker::store(path, lines).await
+    write(secrets, data.join(KEPT_FILE)).await
+}
+
+pub(crate) fn retired(data: &Path) -> Result<Vec<ClusterSecret>, Fatal> {
+    read(&data.join(RETIRED_FILE))
 }
 
 /// Drops the former secrets once every member has the newest.
@@ -94,6 +82,8 @@ pub(crate) async fn drop_former(secrets: &ClusterSecrets, broker: &Broker, data:
     if all.len() < 2 {
         return Ok(());
     }
+    // It may not know all members yet.
+    broker.caught_up_once().await;
     let mut logged = Vec::new();
     loop {
         let unproven = broker.unproven_members().await;
@@ -109,8 +99,34 @@ pub(crate) async fn drop_former(secrets: &ClusterSecrets, broker: &Broker, data:
         }
         tokio::time::sleep(ASK_EVERY).await;
     }
+    let mut dropped = [&all[1..], &retired(data)?].concat();
+    dropped.truncate(RETIRED_MAX);
+    write(&dropped, data.join(RETIRED_FILE)).await?;
     keep(&all[..1], data).await?;
+    secrets.set_retired(dropped);
     secrets.drop_former();
     tracing::info!("every member has the new cluster secret, and the former one is no longer valid");
     Ok(())
+}
+
+fn read(path: &Path) -> Result<Vec<ClusterSecret>, Fatal> {
+    let damaged = |problem: String| Fatal::new(Exit::Data, format!("{}: {problem}", path.display()));
+    match fs::read_to_string(path) {
+        Ok(lines) => lines.lines().map(|line| line.parse().map_err(damaged)).collect(),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(damaged(error.to_string())),
+    }
+}
+
+async fn write(secrets: &[ClusterSecret], path: PathBuf) -> Result<(), Fatal> {
+    let lines = String::from_iter(secrets.iter().map(|secret| format!("{}\n", secret.expose())));
+    let is_unchanged = tokio::fs::read_to_string(&path)
+        .await
+        .is_ok_and(|kept| kept == lines);
+    match lines.is_empty() || is_unchanged {
+        true => Ok(()),
+        false => marker::store(path, lines).await,
+    }
 }

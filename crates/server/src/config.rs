@@ -31,6 +31,7 @@ use crate::protocols::PROTOCOLS;
 use crate::rabbitmq::{self, CONFIG_DIR, Translated, Variables};
 use crate::settings::{Overrides, Settings, host_name};
 use crate::telemetry::LogFormat;
+use crate::transition::IDENTITY_FILE;
 use crate::{cluster_secret, first_user, recovery};
 
 /// A smaller journal keeps so few chunks that most traces find nothing.
@@ -143,8 +144,8 @@ pub(crate) struct Config {
     /// Set by [`load_keys`](Self::load_keys), like `secrets`.
     pub(crate) tls: Option<Tls>,
     pub(crate) secrets: ClusterSecrets,
-    /// The node refuses anonymous clients only because it can be reached from a network.
-    pub(crate) closes_unasked: bool,
+    /// The node can be reached from a network, and no setting says that it may refuse the clients of release 0.6.0.
+    pub(crate) checks_former_clients: bool,
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
     pub(crate) first_user: Option<FirstUser>,
     /// The setting `require-login`.
@@ -360,11 +361,13 @@ impl Config {
             },
             admits_guest: is_rabbitmq && node.requires_login,
             loopback_users: translated.loopback_users,
-            limits_administrators: is_rabbitmq,
+            follows_rabbitmq: is_rabbitmq,
         };
-        let adds_admin = first_user.is_some() && first_user::is_first_start(&node.data_dir);
-        let closes_unasked = node.logins.exposure == Exposure::Closed
-            && settings.open.is_none()
+        let adds_admin = first_user.is_some()
+            && first_user::is_first_start(&node.data_dir)
+            && node.data_dir.join(IDENTITY_FILE).exists();
+        let checks_former_clients = node.logins.exposure != Exposure::Loopback
+            && settings.open != Some(false)
             && !is_rabbitmq
             && !adds_admin;
         let mut definitions =
@@ -427,7 +430,7 @@ impl Config {
             tls_settings: tls_settings(&settings, peer_host)?,
             tls: None,
             secrets: ClusterSecrets::default(),
-            closes_unasked,
+            checks_former_clients,
             reset_admin: None,
             first_user,
             require_login: settings.require_login,
@@ -477,6 +480,7 @@ impl Config {
             }
         }
         self.secrets = ClusterSecrets::new(secrets, self.tls.as_ref());
+        self.secrets.set_retired(cluster_secret::retired(self.data())?);
         Ok(())
     }
 

@@ -6,15 +6,16 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 
+use quorate_node::Broker;
 use quorate_node::broker::SetupStep;
 use quorate_node::types::{Secret, VhostName};
-use quorate_node::{Broker, Transition};
 use quorate_rabbitmq::definitions::{Report, import};
 use serde::Deserialize;
 use tracing::{error, info, warn};
 
 use crate::exit::Fatal;
-use crate::first_user::{record, retry, wait_if};
+use crate::first_user::{ASSUMED, record, retry, wait_if};
+use crate::transition::Start;
 use crate::{marker, text_file};
 
 const HASH_FILE: &str = "DEFINITIONS_IMPORTED";
@@ -74,7 +75,7 @@ impl Definitions {
         broker: &Broker,
         data: &Path,
         is_strict: bool,
-        transition: &Transition,
+        start: Start<'_>,
     ) -> Result<(), Fatal> {
         if self.files.is_empty() {
             return Ok(());
@@ -82,26 +83,33 @@ impl Definitions {
         let (hash, hash_file) = (self.hash(), data.join(HASH_FILE));
         // Discarded: without the file, the cluster's record decides.
         let previous = tokio::fs::read_to_string(&hash_file).await.ok();
-        if previous.as_ref() == Some(&hash) && !self.is_always_imported {
-            // An older release has left no record in the cluster.
-            record(broker, SetupStep::Definitions, hash, false);
-            return Ok(());
-        }
-        broker.caught_up_once().await;
-        let imported = broker.setup_record(SetupStep::Definitions);
-        let is_imported = match previous {
-            // The files have changed, perhaps back to earlier ones.
-            Some(_) => imported.last() == Some(&hash),
-            // The node may have replaced a member of an older release, which has imported them.
-            None if imported.is_empty() && transition.is_running() => {
-                warn!(
-                    "the definitions are not imported during an upgrade; if they are new, run `quorate definitions import`"
-                );
-                true
+        let assumed = format!("{ASSUMED} {hash}");
+        let imports = match previous {
+            _ if self.is_always_imported => true,
+            Some(previous) if previous == assumed => return Ok(()),
+            Some(previous) if previous == hash => {
+                // An older release has left no record in the cluster.
+                record(broker, SetupStep::Definitions, hash, false);
+                return Ok(());
             }
-            None => imported.contains(&hash),
+            previous => {
+                broker.caught_up_once().await;
+                let imported = broker.setup_record(SetupStep::Definitions);
+                match previous {
+                    // The files have changed, perhaps back to earlier ones.
+                    Some(_) => imported.last() != Some(&hash),
+                    None if imported.contains(&hash) => false,
+                    None if start.may_repeat_older_setup(broker) => {
+                        warn!(
+                            "the definitions are not imported, because an older release may have imported them into this \
+                             cluster; if they are new, run `quorate definitions import`"
+                        );
+                        return marker::store(hash_file, assumed).await;
+                    }
+                    None => true,
+                }
+            }
         };
-        let imports = self.is_always_imported || !is_imported;
         if imports {
             self.import_files(broker, is_strict).await?;
             broker.catch_up_if_possible().await;

@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::Config;
 use crate::exit::Fatal;
+use crate::transition::Start;
 use crate::{marker, output};
 
 /// Testcontainers waits for the first three words, which RabbitMQ logs.
@@ -27,6 +28,10 @@ const STARTED: &str = "Server startup complete; Quorate accepts clients.";
 
 const ADMIN_PASSWORD: &str = "QUORATE_INITIAL_ADMIN_PASSWORD";
 const MARKER_FILE: &str = "DEFAULTS_APPLIED";
+/// The input of a step that has no other.
+pub(crate) const DONE: &str = "done";
+/// In a node's own file: it has left a step out, because an older release has probably taken it. The cluster does not record that.
+pub(crate) const ASSUMED: &str = "assumed";
 /// `default_queue_type` was `quorum` or `stream` at the last start, so a start without that removes the global parameter.
 const QUORUM_MARKER_FILE: &str = "QUORUM_DEFAULT";
 /// RabbitMQ's configuration had an issuer at the last start, so a start without one removes it.
@@ -57,29 +62,42 @@ pub(crate) struct DefaultUser {
 
 /// Returns when the first user and the definitions are in force. A later start of a cluster's node waits for no leader,
 /// unless the definitions have changed.
-pub(crate) async fn set_up(config: &Config, broker: &Broker) -> Result<(), Fatal> {
+pub(crate) async fn set_up(config: &Config, broker: &Broker, start: Start<'_>) -> Result<(), Fatal> {
     let (data, operator) = (config.data(), broker.on_any_node().for_operator());
     let is_first = is_first_start(data);
+    // Discarded: without the file, this is the first start.
+    let mut marked = tokio::fs::read_to_string(data.join(MARKER_FILE))
+        .await
+        .unwrap_or_default();
     if let Some(first_user) = &config.first_user {
         if is_first {
-            first_user.apply_once(&operator).await?;
+            operator.caught_up_once().await;
+            match start.may_repeat_older_setup(&operator) {
+                true => ASSUMED.clone_into(&mut marked),
+                false => first_user.apply_once(&operator).await?,
+            }
         }
-        let recorded = record(&operator, SetupStep::FirstUser, "done".to_owned(), false);
-        wait_if(is_first, recorded).await;
+        if marked != ASSUMED {
+            wait_if(
+                is_first,
+                record(&operator, SetupStep::FirstUser, DONE.to_owned(), false),
+            )
+            .await;
+        }
     }
     let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
     if is_rabbitmq {
         set_default_queue_type(config, &operator).await?;
         Box::pin(set_issuer(config, &operator)).await?;
     }
-    let (is_strict, transition) = (is_rabbitmq && is_first, config.secrets.transition());
+    let is_strict = is_rabbitmq && is_first;
     config
         .definitions
-        .import(&operator, data, is_strict, transition)
+        .import(&operator, data, is_strict, start)
         .await?;
     replicate_login_rule(config, &operator).await;
     if config.first_user.is_some() {
-        marker::store(data.join(MARKER_FILE), String::new()).await?;
+        marker::store(data.join(MARKER_FILE), marked).await?;
     }
     if let Some(FirstUser::Rabbitmq(user)) = &config.first_user {
         let has_password = user.as_ref().is_none_or(|user| user.password.0 != GUEST);
@@ -250,7 +268,6 @@ impl FirstUser {
     }
 
     async fn apply_once(&self, operator: &Broker) -> Result<(), Fatal> {
-        operator.caught_up_once().await;
         if operator.cluster_requires_logins() || !operator.setup_record(SetupStep::FirstUser).is_empty() {
             return Ok(());
         }

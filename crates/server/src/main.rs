@@ -151,7 +151,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
         return Err(recovery::stopped(&config, node, failure).await);
     }
     let broker = node.broker();
-    transition::record_start(config.data(), transition, &broker).await?;
+    let start = transition::record_start(&config, &broker).await?;
     cluster_secret::keep(&config.secrets.all(), config.data()).await?;
     let ready = Ready {
         pid: std::process::id(),
@@ -180,7 +180,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     let mut closing = Box::pin(security::close_peer_port(&config, &broker));
     let set_up = async {
         transition::before_clients(&config, transition, &broker).await?;
-        first_user::set_up(&config, &broker).await
+        first_user::set_up(&config, &broker, start).await
     };
     tokio::select! {
         biased;

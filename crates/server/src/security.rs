@@ -1,5 +1,6 @@
 //! Background security tasks: certificate reload, `--reset-admin`, the end of former peer links, and notices about access.
 
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_node::config::Exposure;
@@ -73,13 +74,16 @@ async fn explain_access(config: Config, broker: Broker) {
     if has_logins {
         return;
     }
-    match config.secrets.all().is_empty() {
-        true => info!("clients need a login; --initial-admin adds the first user"),
-        false => info!(
-            "clients need a login; add the first user with `quorate user add NAME --role admin --cluster-secret-file {}`",
-            config.data().join(cluster_secret::KEPT_FILE).display()
-        ),
-    }
+    let kept = config.data().join(cluster_secret::KEPT_FILE);
+    let file = match config.secrets.all().len() {
+        0 => return info!("clients need a login; --initial-admin adds the first user"),
+        1 => kept.as_path(),
+        _ => Path::new("FILE"),
+    };
+    info!(
+        "clients need a login; add the first user with `quorate user add NAME --role admin --cluster-secret-file {}`",
+        file.display()
+    );
 }
 
 async fn reload_certificates(tls: Tls, mut hangups: watch::Receiver<()>) {

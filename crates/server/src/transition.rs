@@ -6,17 +6,21 @@
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_node::broker::SetupStep;
+use quorate_node::config::Exposure;
+use quorate_node::types::UserName;
 use quorate_node::{Broker, Recovery, Stage, Transition};
 
 use crate::config::Config;
 use crate::exit::{Exit, Fatal};
+use crate::first_user::{DONE, record};
 use crate::marker;
 
 /// The directory was created by release 0.7.0 or later, or its cluster has finished the transition.
 const CLOSED_FILE: &str = "CLOSED";
 
 /// Every directory that a node has used has it.
-const IDENTITY_FILE: &str = "IDENTITY";
+pub(crate) const IDENTITY_FILE: &str = "IDENTITY";
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
@@ -30,26 +34,53 @@ const LOCKS_OUT: &str = "this cluster admits clients without a login, or as gues
   to refuse them now, and add users with the cluster secret, start this node with --open=false.
 See docs/upgrading.md";
 
+/// What a node has found at its start.
+#[derive(Clone, Copy)]
+pub(crate) struct Start<'a> {
+    /// It belonged to no cluster, or has restored a backup.
+    has_new_disk: bool,
+    is_older_backup: bool,
+    transition: &'a Transition,
+}
+
+impl Start<'_> {
+    /// Whether an older release may have taken the steps that this node's settings ask for, and no record says so. The node must
+    /// have caught up.
+    pub(crate) fn may_repeat_older_setup(self, broker: &Broker) -> bool {
+        let is_recorded = !broker.setup_record(SetupStep::OlderRelease).is_empty();
+        self.has_new_disk && (is_recorded || self.is_older_backup || self.transition.has_run())
+    }
+}
+
 /// Before the node starts: begins the transition if an older release has written the data.
 pub(crate) fn begin_for_older_data(config: &Config, transition: &Transition) {
-    let is_restore = matches!(config.node.recovery, Some(Recovery::Restore(_)));
-    if !is_restore && config.data().join(IDENTITY_FILE).exists() && !config.data().join(CLOSED_FILE).exists()
-    {
+    let data = config.data();
+    if !is_restore(config) && data.join(IDENTITY_FILE).exists() && !data.join(CLOSED_FILE).exists() {
         transition.begin();
     }
 }
 
 /// After the node has started: a directory outside any cluster has nothing to carry over.
-pub(crate) async fn record_start(data: &Path, transition: &Transition, broker: &Broker) -> Result<(), Fatal> {
-    if broker.machine_version() >= Transition::ENDS_AT {
-        transition.set(Stage::Over);
-    } else if broker.status().cluster_id.is_none() {
+pub(crate) async fn record_start<'a>(config: &'a Config, broker: &Broker) -> Result<Start<'a>, Fatal> {
+    let (transition, is_member) = (config.secrets.transition(), broker.status().cluster_id.is_some());
+    let is_older = broker.machine_version() < Transition::ENDS_AT;
+    if !is_older {
+        transition.end();
+    } else if !is_member {
         transition.set(Stage::New);
     }
-    match transition.is_running() {
-        true => Ok(()),
-        false => record_closed(data).await,
+    if !transition.is_running() {
+        record_closed(config.data()).await?;
     }
+    let is_older_backup = is_older && is_restore(config);
+    if is_older_backup {
+        record_older_release(broker);
+    }
+    Ok(Start {
+        has_new_disk: !is_member || is_restore(config),
+        is_older_backup,
+        transition,
+    })
 }
 
 /// Keeps clients waiting, so that a node that is about to exit refuses none. Without a leader, [`follow`] decides later.
@@ -58,7 +89,9 @@ pub(crate) async fn before_clients(
     transition: &Transition,
     broker: &Broker,
 ) -> Result<(), Fatal> {
-    if !transition.is_running() && broker.status().cluster_id.is_some() {
+    let may_refuse_anonymous = config.node.logins.exposure == Exposure::Closed;
+    let may_join_older_cluster = broker.status().cluster_id.is_none();
+    if !(transition.is_running() || may_refuse_anonymous && may_join_older_cluster) {
         return Ok(());
     }
     let checked = tokio::time::timeout(CHECK_LOGINS_WITHIN, check_logins(config, transition, broker));
@@ -73,6 +106,7 @@ pub(crate) async fn follow(config: &Config, transition: &Transition, broker: &Br
             if !std::mem::replace(&mut has_checked, true) {
                 forget_closed(config.data()).await?;
                 check_logins(config, transition, broker).await?;
+                record_older_release(broker);
             }
             let unproven = broker.unproven_members().await;
             let hold = (!unproven.is_empty())
@@ -81,20 +115,45 @@ pub(crate) async fn follow(config: &Config, transition: &Transition, broker: &Br
         }
         broker.wait_for_version(Transition::ENDS_AT, CHECK_EVERY).await;
     }
-    transition.set(Stage::Over);
+    transition.end();
     record_closed(config.data()).await
 }
 
 /// It catches up first, because `auth enable` may have run while this node was down.
 async fn check_logins(config: &Config, transition: &Transition, broker: &Broker) -> Result<(), Fatal> {
-    if !config.closes_unasked || broker.machine_version() >= Transition::ENDS_AT {
+    if !config.checks_former_clients || broker.machine_version() >= Transition::ENDS_AT {
         return Ok(());
     }
     broker.caught_up_once().await;
-    match transition.is_running() && broker.refuses_former_clients() {
-        true => Err(Fatal::usage(LOCKS_OUT)),
-        false => Ok(()),
+    if !transition.is_running() {
+        return Ok(());
     }
+    if broker.refuses_former_clients() {
+        return Err(Fatal::usage(LOCKS_OUT));
+    }
+    let users = broker.users_without_permissions();
+    if users.is_empty() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(users.iter().map(UserName::as_str)).join(", ");
+    Err(Fatal::usage(format!(
+        "these users have no permissions, which since release 0.7.0 hold without `auth enable` too: {names}. Nothing was upgraded. \
+         Give each its permissions with `quorate permission set USER`, or delete it, while release 0.6.0 runs. To refuse them \
+         and all clients without a login now, start this node with --open=false"
+    )))
+}
+
+fn record_older_release(broker: &Broker) {
+    record(
+        &broker.on_any_node().for_operator(),
+        SetupStep::OlderRelease,
+        DONE.to_owned(),
+        false,
+    );
+}
+
+fn is_restore(config: &Config) -> bool {
+    matches!(config.node.recovery, Some(Recovery::Restore(_)))
 }
 
 async fn record_closed(data: &Path) -> Result<(), Fatal> {

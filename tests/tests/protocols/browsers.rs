@@ -16,14 +16,13 @@ use super::{Nodes, Socket};
 const BROWSER: &str = "User-Agent: Mozilla/5.0\nAccept-Language: en";
 
 /// The further headers of a `GET` that a foreign page has caused.
-const FOREIGN: [&str; 11] = [
+const FOREIGN: [&str; 10] = [
     "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: no-cors\nSec-Fetch-Dest: image\nReferer: http://page.example/",
     "Sec-Fetch-Site: cross-site\nSec-Fetch-Mode: navigate\nSec-Fetch-Dest: document\nSec-Fetch-User: ?1",
     "Sec-Fetch-Site: same-site\nSec-Fetch-Mode: navigate\nSec-Fetch-Dest: iframe\nReferer: http://localhost:3000/",
     // The same host with another scheme.
     "Sec-Fetch-Site: cross-site\nReferer: https://localhost/",
     "Sec-Fetch-Site: cross-site\nOrigin: https://localhost",
-    "Sec-Fetch-Site: none\nSec-Purpose: prefetch",
     // Over plain HTTP to another machine.
     "Referer: http://page.example/",
     "Referer: http://localhost:3000/",
@@ -33,9 +32,8 @@ const FOREIGN: [&str; 11] = [
     "X-Requested-With: com.example.app",
 ];
 
-const TRUSTED: [&str; 6] = [
+const TRUSTED: [&str; 5] = [
     "Sec-Fetch-Site: same-origin",
-    "Sec-Fetch-Site: none",
     "Referer: http://localhost/",
     "X-Requested-With: dashboard",
     "Sec-Fetch-Site: cross-site\nOrigin: https://app.example",
@@ -338,5 +336,18 @@ async fn a_request_through_a_proxy_needs_a_login_unless_the_node_is_open() -> Re
     assert_eq!(get(opened.port(0, "web"), "/api/v1/queues", proxy).await?, 200);
     assert_eq!(get(opened.port(0, "http"), "/metrics", proxy).await?, 200);
     assert_eq!(call_grpc(&opened, &[&proxied]).await?, [(200, None)]);
+    Ok(())
+}
+
+/// A foreign site's redirect of an address that the user has typed looks like the address bar.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_address_bar_opens_only_the_metrics() -> Result<()> {
+    let (_nodes, paths) = start().await?;
+    for (port, path) in paths {
+        let expected = if path.starts_with("/metrics") { 200 } else { 403 };
+        assert_eq!(get(port, path, "Sec-Fetch-Site: none").await?, expected, "{path}");
+        // As Deno's `fetch` sends it.
+        assert_eq!(get(port, path, "Accept-Language: *").await?, 200, "{path}");
+    }
     Ok(())
 }

@@ -5,15 +5,16 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use quorate_client::{Client, Reason};
 use quorate_test_cluster::{Builder, Cluster};
-use quorate_tests::program;
+use quorate_tests::{faults, program};
 use quorate_tls::ClusterSecret;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use super::{log, logged, reason};
+use crate::amqp::PATIENCE;
 
 /// A file of the secret for each node, all with the same one at first.
 pub(crate) struct Secrets {
@@ -242,4 +243,89 @@ async fn a_new_secret_replaces_the_former_one_when_every_member_has_it() -> Resu
     let with_former = operator(former).endpoints(cluster.endpoints()).connect_lazy()?;
     assert_eq!(reason(with_former.describe_access().await)?, Reason::LoginRefused);
     refuses_a_stranger(&cluster, former.expose(), "another cluster secret").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_consumer_of_the_former_secret_ends_with_it() -> Result<()> {
+    let secrets = Secrets::new()?;
+    let new = ClusterSecret::generate();
+    let mut cluster = secrets
+        .on_a_network(3)?
+        .client(operator(&secrets.first))
+        .start()
+        .await?;
+    let client = cluster.client().await?;
+    client.declare_queue("jobs").send().await?;
+    for node in [0, 1] {
+        secrets.give(node, &new)?;
+        cluster.restart(node).await?;
+        cluster.ready().await?;
+    }
+    faults::lead(&cluster, &client, 0).await?;
+    let mut consumer = client.consume("jobs").open().await?;
+    secrets.give(2, &new)?;
+    cluster.restart(2).await?;
+    let ended = tokio::time::timeout(PATIENCE, consumer.next()).await?;
+    assert_eq!(
+        reason(ended.context("it gives no reason")?)?,
+        Reason::LoginRefused
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_node_with_another_secret_forms_no_cluster_at_a_members_address() -> Result<()> {
+    let secrets = Secrets::new()?;
+    let mut cluster = secrets
+        .on_a_network(3)?
+        .client(operator(&secrets.first))
+        .start()
+        .await?;
+    cluster.kill(2).await?;
+    let directory = tempfile::tempdir()?;
+    let log = directory.path().join("log");
+    let _node = tokio::process::Command::new(program::path()?)
+        .args([
+            "serve",
+            "--standalone",
+            "--bind=0.0.0.0",
+            "--client-port=0",
+            "--http-port=0",
+        ])
+        .arg(format!("--peer-port={}", cluster.ports(2).peer))
+        .current_dir(directory.path())
+        .stderr(fs::File::create(&log)?)
+        .kill_on_drop(true)
+        .spawn()?;
+    let decided = async || {
+        let log = fs::read_to_string(&log).ok()?;
+        ["forming no cluster", "formed a cluster"]
+            .into_iter()
+            .find(|text| log.contains(text))
+    };
+    assert_eq!(
+        cluster.wait_until("a decision", decided).await?,
+        "forming no cluster"
+    );
+    Ok(())
+}
+
+/// The lost nodes have missed the change of the secret.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_cluster_stops_the_lost_nodes_that_have_a_former_secret() -> Result<()> {
+    let secrets = Secrets::new()?;
+    let mut cluster = secrets.on_a_network(3)?.setting("open", "true").start().await?;
+    cluster.kill_together(&[0, 1, 2]).await?;
+    secrets.give(0, &ClusterSecret::generate())?;
+    cluster.start_with(0, &["--force-new-cluster"]).await?;
+    logged(&cluster, 0, "the former one is no longer valid").await?;
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+
+    // It may exit before this has seen it listen.
+    if cluster.restart(1).await.is_ok() {
+        assert_eq!(cluster.wait_exit(1).await?.code(), Some(11));
+    }
+    ensure!(cluster.node_dir(1).join("SUPERSEDED").exists());
+    Ok(())
 }

@@ -162,3 +162,23 @@ async fn a_node_with_a_new_disk_imports_no_file_that_the_cluster_has_imported() 
     ensure!(has_former(&cluster).await?);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_leaves_no_password_that_rabbitmq_would_refuse() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let anonymous = cluster.client().await?;
+    anonymous
+        .import_definitions(administrators(&["root", "cleared"]), false)
+        .await?;
+    let users = json!({ "users": [
+        { "name": "cleared", "password_hash": "", "tags": "administrator" },
+        // Of the empty password.
+        { "name": "blank", "password_hash": "c2FsdGNHmtaaCQslgnfsj7pvmUGaL/skiYFRBlfJRMzRFI6X", "tags": "administrator" },
+    ] });
+    let root = login("root").endpoints(cluster.endpoints()).connect().await?;
+    root.import_definitions(users.to_string(), false).await?;
+    for client in [login("cleared"), Client::builder().password("blank", "")] {
+        assert_eq!(reason(declares(client, &cluster).await)?, Reason::LoginRefused);
+    }
+    Ok(())
+}

@@ -282,7 +282,17 @@ async fn a_client_certificate_logs_in_over_grpc_and_amqp() -> Result<()> {
     let files = Files::new()?;
     let cluster = AmqpCluster::of(files.cluster(1), 1).await?;
     let anonymous = cluster.nodes.client().await?;
+    anonymous.add_user("root", Some("unused"), Role::Admin).await?;
     anonymous.add_user("ann", Some("unused"), Role::Admin).await?;
+    // A client that prefers EXTERNAL would never send its password.
+    let offered = answer(
+        files.connect(cluster.ports[0], Some("client-ann")).await?,
+        b"AMQP\0\0\x09\x01",
+    )
+    .await;
+    assert!(offered.contains("PLAIN") && !offered.contains("EXTERNAL"));
+    anonymous.delete_user("ann").await?;
+    anonymous.add_user("ann", None, Role::Admin).await?;
     anonymous.set_auth_enabled(true).await?;
     let run = |name: &str| {
         let [ca, cert, key] =

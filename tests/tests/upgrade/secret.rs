@@ -119,3 +119,50 @@ async fn the_clients_of_the_released_binary_are_not_locked_out_unasked() -> Resu
     }
     wait_for_version(&cluster, NEWEST).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open() -> Result<()> {
+    let (new, secrets) = (program::path()?, Secrets::new()?);
+    let Some(mut cluster) = start_released(&secrets, true).await? else {
+        return Ok(());
+    };
+    let anonymous = cluster.client().await?;
+    anonymous.add_user("app", Some("s3cret"), Role::User).await?;
+    let backup = secrets.file(0).with_extension("backup").display().to_string();
+    program::run(&cluster, &["cluster", "backup", &backup])?.exits(0)?;
+    cluster.set_binary(0, &new);
+    if cluster.restart(0).await.is_ok() {
+        ensure!(cluster.wait_exit(0).await?.code() == Some(2));
+    }
+    logged(&cluster, 0, "hold without `auth enable` too: app.").await?;
+
+    // Definitions that come with the upgrade are imported, and require no login.
+    let file = secrets.file(0).with_extension("json");
+    let definitions =
+        serde_json::json!({ "users": [{ "name": "ops", "password": "s3cret", "tags": "administrator" }] });
+    std::fs::write(&file, definitions.to_string())?;
+    let has_ops = async |client: &Client| {
+        anyhow::Ok(
+            client
+                .describe_access()
+                .await?
+                .users
+                .iter()
+                .any(|user| user.name == "ops"),
+        )
+    };
+    anonymous.delete_user("app").await?;
+    cluster.set_setting(0, "definitions", file.display().to_string());
+    cluster.restart(0).await?;
+    is_whole(&cluster).await?;
+    ensure!(has_ops(&anonymous).await?);
+
+    // The backup has no record, so it may be from after the deletion of that user.
+    cluster.kill_together(&[0, 1, 2]).await?;
+    cluster.wipe(0)?;
+    cluster.start_with(0, &["--restore", &backup]).await?;
+    cluster.ready().await?;
+    ensure!(!has_ops(&cluster.client().await?).await?);
+    Ok(())
+}

@@ -67,7 +67,7 @@ pub(super) async fn log_in(wire: &mut Wire, broker: &Broker, sasl: &Sasl) -> Res
     // Some if the certificate can log in.
     let has_password = has_password.filter(|_| is_enabled(Mechanism::External));
     let takes_passwords = is_enabled(Mechanism::Plain);
-    let offers_external = has_password.is_some_and(|has_password| !has_password || !takes_passwords);
+    let offers_external = sasl.offers_external(has_password);
     let mut mechanisms = Vec::new();
     if takes_passwords {
         mechanisms.push(Mechanism::Plain.name());

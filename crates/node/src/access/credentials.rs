@@ -94,7 +94,7 @@ pub(crate) fn new_api_token() -> (Secret<String>, Secret<[u8; 32]>) {
 }
 
 /// A token has 256 random bits, so a fast hash protects it.
-pub(super) fn digest_of(token: &[u8]) -> Secret<[u8; 32]> {
+fn digest_of(token: &[u8]) -> Secret<[u8; 32]> {
     Secret(
         digest::digest(&digest::SHA256, token)
             .as_ref()
@@ -132,8 +132,15 @@ impl Login {
                     .await
                     .map(Some),
             ),
-            Credentials::Token(token) if self.access.is_operator_token(&token.0) => {
-                (None, Ok(Some(Principal::operator())))
+            Credentials::Token(token) if self.access.is_operator_token(digest_of(&token.0)) => {
+                let token = Some(digest_of(&token.0));
+                (
+                    None,
+                    Ok(Some(Principal {
+                        token,
+                        ..Principal::operator()
+                    })),
+                )
             }
             Credentials::Token(token) => (
                 None,
@@ -299,7 +306,8 @@ impl Access {
             return Ok(identity);
         }
         let wrong = refused(WRONG_PASSWORD);
-        if UserName::new(name).is_err() {
+        // In RabbitMQ, the hash of an empty password marks a user who cannot log in with one.
+        if UserName::new(name).is_err() || password.is_empty() {
             return Err(wrong);
         }
         let passwords = &self.passwords;

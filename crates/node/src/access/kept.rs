@@ -2,6 +2,7 @@
 //!
 //! A delete and an update of the queue need the same permission as a trim, so they have no check here.
 
+use quorate_core::access::Role;
 use quorate_core::command::{Command, Settings};
 use quorate_core::ids::QueueName;
 use quorate_core::policy::{Policy, PolicyId};
@@ -23,7 +24,8 @@ impl Rights<'_> {
 
     /// Refuses a command that would remove messages which the caller may not trim. Locks the state.
     pub(super) fn kept_messages(&self, command: &Command) -> Checked {
-        if !self.is_limited() {
+        // A stored administrator could give itself the permission.
+        if self.scopes().is_none() && self.has_role(Role::Admin) {
             return Ok(());
         }
         let queue = match command {

@@ -17,7 +17,7 @@ const AUTH_IS_ENABLED: &str =
 
 const NODE_IS_CLOSED: &str = "this node can be reached from a network, so it needs the login of a user other than guest; \
     the holder of the cluster secret adds one with `quorate user add NAME --role admin --cluster-secret-file FILE`, \
-    or starts the nodes with --open";
+    or restarts a node with --initial-admin NAME; --open admits clients without a login";
 
 const CLIENT_IS_PROXIED: &str = "a request through a proxy needs the login of a user other than guest; add one with \
     `quorate user add NAME --role admin`, or start the node with --open";
@@ -89,6 +89,14 @@ impl Access {
 impl Login {
     /// The rules that depend on how the client has reached this node.
     pub(super) fn check_origin(&self) -> Result<(), BrokerError> {
+        // The leader may lack the secret with which the operator has logged in here.
+        let operator = self.caller.user.as_ref().filter(|user| user.is_operator());
+        if operator
+            .and_then(|it| it.token)
+            .is_some_and(|token| !self.access.is_operator_token(token))
+        {
+            return Err(refused("the cluster secret has changed"));
+        }
         let (logins, name) = (
             &self.access.logins,
             self.caller.user.as_ref().map(|user| &user.name),

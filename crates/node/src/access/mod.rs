@@ -90,7 +90,8 @@ pub(crate) struct Access {
     logins: Logins,
     /// The setting `require-login`, until the cluster has that rule.
     requires_login: AtomicBool,
-    operator_token: OnceLock<Secret<String>>,
+    /// With its digest.
+    operator_token: OnceLock<(Secret<String>, Secret<[u8; 32]>)>,
     refusals: audit::Refusals,
     throttle: throttle::Throttle,
     patterns: patterns::Patterns,

@@ -76,7 +76,7 @@ pub(crate) struct Rights<'a> {
 /// Whose permissions apply.
 #[derive(Clone)]
 enum Limits<'a> {
-    /// A stored user's. An administrator has them only on a node that [limits those](crate::config::Logins::limits_administrators).
+    /// A stored user's. An administrator has them only on a node that [follows RabbitMQ](crate::config::Logins::follows_rabbitmq).
     User(Arc<User>),
     /// Those in a token's scopes. As in RabbitMQ, its role gives no access to messages.
     Scopes(&'a Scopes),
@@ -194,7 +194,7 @@ impl Access {
             let limited = match caller.user.as_ref().and_then(|user| user.scopes()) {
                 Some(scopes) => Some(Limits::Scopes(scopes)),
                 None => user
-                    .filter(|user| user.role != Role::Admin || self.logins.limits_administrators)
+                    .filter(|user| user.role != Role::Admin || self.logins.follows_rabbitmq)
                     .cloned()
                     .map(Limits::User),
             };
@@ -259,7 +259,7 @@ impl Rights<'_> {
             .filter(|limits| !limits.has_vhost(vhost.as_str()))
         {
             Some(Limits::Scopes(_)) => Err(self.refused(format_args!("has no scope for vhost '{vhost}'"))),
-            Some(Limits::User(_)) if self.access.logins.limits_administrators => {
+            Some(Limits::User(_)) if self.access.logins.follows_rabbitmq => {
                 Err(self.refused(format_args!("has no permissions in vhost '{vhost}'")))
             }
             _ => Ok(()),
@@ -454,7 +454,10 @@ impl Rights<'_> {
         {
             return Ok(());
         }
-        self.check_name(Action::Write, QueueName::KIND, vhost, queue)
+        match self.access.logins.follows_rabbitmq {
+            true => self.check_name(Action::Write, ExchangeName::KIND, vhost, DEFAULT_EXCHANGE),
+            false => self.check_name(Action::Write, QueueName::KIND, vhost, queue),
+        }
     }
 
     pub(crate) fn write_to_exchange<'k>(

@@ -120,7 +120,7 @@ impl Broker {
 
     /// Whether its user or token has been revoked.
     pub(crate) fn is_revoked(&self) -> bool {
-        self.user().is_some() && self.rights().is_err()
+        self.requester.login().caller.user.is_some() && self.rights().is_err()
     }
 
     /// Whether the credentials are an identity provider's token that has expired.

@@ -12,7 +12,7 @@ impl Broker {
     pub fn ready(&self) -> Result<(), String> {
         self.can_serve()?;
         self.caught_up()?;
-        match self.services.is_starting.load(Ordering::Relaxed) {
+        match self.is_starting() {
             true => Err("is checking its logins, or setting up its first user or its definitions".to_owned()),
             false => Ok(()),
         }
@@ -21,6 +21,10 @@ impl Broker {
     /// A node is not ready while its program keeps clients waiting.
     pub fn set_starting(&self, is_starting: bool) {
         self.services.is_starting.store(is_starting, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_starting(&self) -> bool {
+        self.services.is_starting.load(Ordering::Relaxed)
     }
 
     /// Ok if this node can serve requests, or redirect them, and is not stalled; otherwise why not.

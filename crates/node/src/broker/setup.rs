@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use quorate_core::access::{AccessChange, LoginRule, Role};
+use quorate_core::access::{AccessChange, GUEST, LoginRule, Role};
+use quorate_core::ids::UserName;
 use quorate_core::{MachineVersion, StateMachine};
 
 use super::Broker;
@@ -26,10 +27,14 @@ pub enum SetupStep {
     FirstUser,
     /// The input is the hash of the files.
     Definitions,
+    /// An older release has run the cluster, and has recorded none of its steps. It has one input.
+    OlderRelease,
 }
 
 impl SetupStep {
-    pub(super) fn is_parameter(name: &str) -> bool {
+    /// Whether this global parameter is a part of the record.
+    #[must_use]
+    pub fn is_parameter(name: &str) -> bool {
         name.starts_with(PARAMETER_PREFIX)
     }
 
@@ -37,6 +42,7 @@ impl SetupStep {
         let name = match self {
             Self::FirstUser => "first_user",
             Self::Definitions => "definitions",
+            Self::OlderRelease => "older_release",
         };
         format!("{PARAMETER_PREFIX}{name}")
     }
@@ -88,6 +94,12 @@ impl Broker {
             .look_at_root(|state| state.is_auth_enabled() || state.login_rule() == LoginRule::Required)
     }
 
+    /// Whether this node is starting for the first time after release 0.6.0, whose imports required no logins.
+    #[must_use]
+    pub fn keeps_logins_optional(&self) -> bool {
+        self.is_starting() && self.groups().access().secrets.transition().has_run()
+    }
+
     /// Makes every node require logins, at once or by a later change, unless they do.
     pub async fn require_logins_by(&self, rule: LoginRule) -> Result<(), BrokerError> {
         self.require_role(Role::Admin)?;
@@ -117,6 +129,19 @@ impl Broker {
     pub fn refuses_former_clients(&self) -> bool {
         self.groups()
             .look_at_root(|state| self.groups().access().is_stricter_than(state))
+    }
+
+    /// The users who lose all access in the upgrade from release 0.6.0, which ignores permissions while no login is needed.
+    #[must_use]
+    pub fn users_without_permissions(&self) -> Vec<UserName> {
+        if self.cluster_requires_logins() {
+            return Vec::new();
+        }
+        self.groups().look_at_root(|state| {
+            let users = state.users().iter().filter(|(name, _)| name.as_str() != GUEST);
+            let without = users.filter(|(_, user)| user.role == Role::User && user.permissions.is_empty());
+            without.map(|(name, _)| name.clone()).collect()
+        })
     }
 
     /// The names of the other members that do not prove now that they have this node's newest secret, or a node certificate.

@@ -46,8 +46,8 @@ pub struct Logins {
     pub admits_guest: bool,
     /// These users can log in only from a loopback address.
     pub loopback_users: BTreeSet<UserName>,
-    /// An administrator's permissions restrict it like any other user's, as in RabbitMQ.
-    pub limits_administrators: bool,
+    /// Permissions are as strict as RabbitMQ's: they restrict an administrator too, and a publish to a queue needs the default exchange.
+    pub follows_rabbitmq: bool,
 }
 
 /// Who can reach a node's client ports, and whether they need a login for that reason.

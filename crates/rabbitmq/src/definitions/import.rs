@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use quorate_node::access::without_tokens;
+use quorate_node::broker::SetupStep;
 use quorate_node::memory::Decoding;
 use quorate_node::types::{Command, GUEST, LoginRule, QueueType, Role, SettingsPatch, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
@@ -194,6 +195,9 @@ async fn run(
             Planner::parameter,
         )
         .await?;
+    // Release 0.6.0 exports them.
+    file.global_parameters
+        .retain(|it| !SetupStep::is_parameter(&it.name));
     if !file.is_own() {
         file.global_parameters
             .retain(|it| !IDENTITY_PARAMETERS.contains(&it.name.as_str()));
@@ -302,7 +306,15 @@ impl Import<'_> {
             return Ok(());
         }
         let has_only_guest = file.users.iter().all(|user| user.name == GUEST);
-        if has_only_guest && self.broker.admits_default_guest().await? {
+        let is_unrestricted = file.topic_permissions.is_empty()
+            && (file.permissions.iter()).all(|it| [&it.configure, &it.write, &it.read] == [".*"; 3]);
+        if has_only_guest && is_unrestricted && self.broker.admits_default_guest().await? {
+            return Ok(());
+        }
+        if self.broker.keeps_logins_optional() {
+            let note =
+                "in an upgrade, the file's users do not make clients need a login; run `quorate auth enable`";
+            self.report.notes.push(note.to_owned());
             return Ok(());
         }
         let required = match self.is_dry_run {
@@ -409,7 +421,11 @@ impl Import<'_> {
                     }
                 }
                 Change::User(name, user) => broker
-                    .put_user(name, user.password_hash.clone(), user.all_tags())
+                    .put_user(
+                        name,
+                        Some(user.password_hash.clone().unwrap_or_default()),
+                        user.all_tags(),
+                    )
                     .await
                     .map(drop),
                 Change::Permissions(user, vhost, granted) => broker

@@ -32,7 +32,8 @@ impl Planner {
             self.topology.users.get(&name).cloned().unwrap_or_default(),
             given.tags.names(),
         );
-        user.password_hash = password_hash.or(user.password_hash);
+        let is_cleared = given.password_hash.as_deref() == Some("");
+        user.password_hash = password_hash.or(user.password_hash.filter(|_| !is_cleared));
         if user.all_tags() != tags {
             (user.role, user.tags) = (Role::of_tags(&tags), tags);
         }

@@ -44,7 +44,7 @@ use crate::network::pool::Pool;
 use crate::network::server::PeerService;
 use crate::network::traffic::Traffic;
 use crate::recovery::Recovery;
-use crate::second_cluster::SecondCluster;
+use crate::second_cluster::{SecondCluster, call_silent_members};
 use crate::snapshot::Receiver;
 use crate::state_machine::{MachineAdapter, Observer};
 use crate::transition::begin_in_older_cluster;
@@ -324,10 +324,15 @@ impl Consensus {
             spawn(check.run(move || findings.borrow().behind.is_some())),
         ];
         if is_root {
-            if let Some(transition) = inner.config.transport.transition() {
-                let begin =
-                    begin_in_older_cluster(membership.clone(), inner.config.clone(), transition.clone());
+            let lenient = Pool::lenient(&inner.config);
+            if let Some(transition) = inner.config.transport.transition().cloned() {
+                let listed = inner.config.peers.clone();
+                let begin = begin_in_older_cluster(membership.clone(), listed, lenient.clone(), transition);
                 inner.tasks.lock().push(spawn(begin));
+            }
+            if let Some(lenient) = lenient.clone() {
+                let call = call_silent_members(membership.clone(), lenient, inner.findings.clone());
+                inner.tasks.lock().push(spawn(call));
             }
             inner.tasks.lock().push(spawn(bootstrap.run()));
             // Only one heartbeat is in flight, so a lease lasts two round trips.
@@ -336,7 +341,7 @@ impl Consensus {
             inner
                 .tasks
                 .lock()
-                .push(spawn(membership.clone().tell_superseded()));
+                .push(spawn(membership.clone().tell_superseded(lenient)));
             membership.ask_standbys().await;
             let superseded = membership.state.forked.borrow().clone();
             if let Some(failure) = superseded {

@@ -90,6 +90,14 @@ impl Pool {
         }
     }
 
+    /// A pool on the [lenient](Transport::lenient) transport, if there is one.
+    pub(crate) fn lenient(config: &Config) -> Option<Self> {
+        Some(Self::new(&Config {
+            transport: config.transport.lenient()?,
+            ..config.clone()
+        }))
+    }
+
     pub(crate) fn transport(&self) -> &dyn Transport {
         &*self.shared.transport
     }

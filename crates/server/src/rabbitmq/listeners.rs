@@ -87,6 +87,7 @@ impl Translation<'_> {
             return Ok(());
         }
         let address = self.address("prometheus.tcp", 15692)?;
+        let secure = self.address("prometheus.ssl", 15691)?;
         if let Some(none) = self
             .keys
             .take("prometheus.tcp.listener")
@@ -95,8 +96,10 @@ impl Translation<'_> {
             self.listen(protocol, Vec::new(), &none.to_string());
         } else if let Some(address) = address {
             self.listen(protocol, vec![address], "");
+        } else if secure.is_some() {
+            self.listen(protocol, Vec::new(), "a listener for metrics with TLS only");
         }
-        if let Some(address) = self.address("prometheus.ssl", 15691)? {
+        if let Some(address) = secure {
             self.listen_with_tls(protocol, vec![address], "prometheus.ssl", false)?;
         }
         if let Some(key) = self.keys.take("prometheus.return_per_object_metrics")

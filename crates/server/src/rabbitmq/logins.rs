@@ -1,5 +1,7 @@
 //! Who may log in from where, and with which SASL mechanisms.
 
+use std::path::Path;
+
 use quorate_gateway_amqp::Mechanism;
 use quorate_node::access::Credentials;
 use quorate_node::types::{GUEST, Secret, UserName};
@@ -8,9 +10,16 @@ use super::Translation;
 use super::keys::Key;
 
 impl Translation<'_> {
-    /// As in RabbitMQ's image, and unlike in its packages, the default names nobody.
-    pub(super) fn loopback_users(&mut self) -> Result<(), String> {
-        for key in self.keys.take_all("loopback_users") {
+    /// RabbitMQ's default is `guest`. Its image lifts that by a file in `conf.d`, and so does ours. A mount that hides the file restores the
+    /// default. Without a directory of RabbitMQ's, the node behaves like the image.
+    pub(super) fn loopback_users(&mut self, config_dir: &Path) -> Result<(), String> {
+        let keys = self.keys.take_all("loopback_users");
+        if keys.is_empty() && config_dir.is_dir() {
+            self.result
+                .loopback_users
+                .insert(UserName::new(GUEST).expect("it is a valid name"));
+        }
+        for key in keys {
             match (key.name.strip_prefix("loopback_users."), key.as_bool()) {
                 (None, _) if key.value == "none" => {}
                 (None, _) => return Err(key.invalid("none; write loopback_users.NAME = true")),
@@ -53,7 +62,8 @@ impl Translation<'_> {
             ));
         }
         self.result.restricts_access |= !enabled.contains(&Mechanism::Plain);
-        Ok(enabled.contains(&Mechanism::External))
+        self.result.sasl.lists_external = enabled.contains(&Mechanism::External);
+        Ok(self.result.sasl.lists_external)
     }
 
     fn anonymous_login(&mut self) -> Result<(), String> {

@@ -111,7 +111,7 @@ pub(crate) fn translate(
     };
     translation.check_members(&mut variables);
     translation.default_queue_type();
-    translation.loopback_users()?;
+    translation.loopback_users(config_dir)?;
     let certificates_log_in = translation.mechanisms()?;
     translation.listeners(certificates_log_in)?;
     translation.resources()?;

@@ -526,7 +526,7 @@ fn loopback_users_are_read_from_both_formats() {
     let names =
         |text| later(text).map(|(_, it)| Vec::from_iter(it.loopback_users.iter().map(UserName::to_string)));
     for (text, expected) in [
-        ("", &[][..]),
+        ("", &["guest"][..]),
         ("loopback_users = none", &[]),
         (
             "loopback_users.guest = false\nloopback_users.a\\.b = true",

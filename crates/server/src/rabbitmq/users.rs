@@ -16,12 +16,15 @@ const DEFINITIONS_KEYS: [&str; 3] = [
 
 impl Translation<'_> {
     pub(super) fn users(&mut self, data: &Path, config_dir: &Path) -> Result<(), String> {
+        // RabbitMQ creates no guest then. The management plugin's key does not have that effect.
+        let is_loaded = |name| self.keys.get(name).is_some_and(|key| key.value != "none");
+        let has_definitions = DEFINITIONS_KEYS[..2].iter().copied().any(is_loaded);
         let defined = self.definitions(config_dir)?;
         let (mut user, is_configured) = (None, self.keys.iter().any(|key| key.is_under("default_user")));
         let default = self.default_user()?;
         let has_password = default.name.as_str() == GUEST && default.password.0 != GUEST;
         self.settings.require_login.get_or_insert(true);
-        if defined.is_empty() {
+        if defined.is_empty() && (!has_definitions || is_configured || has_password) {
             user = Some(default);
         } else if (is_configured || has_password) && first_user::is_first_start(data) {
             self.result.warnings.push(

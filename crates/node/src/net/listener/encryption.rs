@@ -23,7 +23,7 @@ impl Encryption {
     pub(super) fn check_plain_text(&self) -> Result<(), &'static str> {
         match (&self.secrets, &self.certificates) {
             (Some(secrets), _) if !secrets.transition().is_running() => Err(
-                "it sent plain text, and this port needs the cluster secret; give each node the same --cluster-secret-file",
+                "it sent plain text, and this port needs the cluster secret; give each node the same --cluster-secret-file, and in an upgrade from 0.6.0 give a new node the members as --peers",
             ),
             (None, Some((tls, port))) if !tls.is_optional(*port) => {
                 Err("it sent plain text, and this port needs TLS (see --tls-optional)")

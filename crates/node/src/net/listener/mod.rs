@@ -2,6 +2,7 @@
 //! file descriptors, and returns a connection only after its PROXY header, its TLS handshake and its first bytes.
 
 mod encryption;
+mod first_request;
 mod peers;
 mod proxy;
 mod stream;
@@ -20,6 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::encryption::Encryption;
+use self::first_request::{Frame, PREFACE};
 pub use self::peers::PeerTransport;
 pub use self::proxy::Proxies;
 use self::stream::Accepted;
@@ -39,8 +41,6 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(4);
 /// The content type of a TLS record with a handshake. No protocol here begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// RFC 9113 §3.4.
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long a refusal waits for the first HTTP/2 request. Some clients send none before the server's settings.
 const REQUEST_WITHIN: Duration = Duration::from_millis(500);
 
@@ -61,7 +61,7 @@ pub struct Opening {
 impl Opening {
     /// The connection preface. The refusal is an empty SETTINGS and a GOAWAY with INADEQUATE_SECURITY.
     pub const HTTP2: Self = Self {
-        is_complete: Some(|bytes| bytes.len() >= HTTP2_PREFACE.len() || !HTTP2_PREFACE.starts_with(bytes)),
+        is_complete: Some(|bytes| bytes.len() >= PREFACE.len() || !PREFACE.starts_with(bytes)),
         needs_tls: b"\0\0\0\x04\0\0\0\0\0\0\0\x1b\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port needs TLS",
     };
 }
@@ -277,7 +277,7 @@ impl Listener {
                 if is_proxy && !proxy::read_header(&mut connection, &mut from).await? {
                     return Ok(None);
                 }
-                open(connection, &encryption, opening).await
+                open(connection, from, &encryption, opening).await
             };
             let opened = Scope::HANDSHAKE.catch(Box::pin(opened));
             let opened = tokio::time::timeout(OPEN_WITHIN, opened).await;
@@ -314,6 +314,7 @@ impl Listener {
 /// Performs the handshake. None if the client closed before completing its opening, as a port probe does.
 async fn open(
     mut connection: Accepted,
+    from: SocketAddr,
     encryption: &Encryption,
     opening: Opening,
 ) -> Result<Option<Accepted>, String> {
@@ -341,9 +342,19 @@ async fn open(
         Ok(()) => connection = connection.in_plain_text(encryption),
         Err(why) => {
             // An HTTP/2 client reports the reason of a GOAWAY only to the requests that it has sent.
-            let requested =
-                async { while awaits_http2_request(connection.unread()) && connection.read_ahead().await {} };
+            let last = encryption
+                .secrets
+                .as_ref()
+                .map_or(Frame::Headers, |_| Frame::Data);
+            let requested = async {
+                while first_request::awaits(connection.unread(), last) && connection.read_ahead().await {}
+            };
             wait::at_most(REQUEST_WITHIN, requested).await;
+            if let Some(secrets) = &encryption.secrets
+                && first_request::is_of_member(connection.unread())
+            {
+                secrets.note_refused_member(from.ip());
+            }
             // Input that is left unread would reset the connection before the client has the answer.
             let told = async {
                 connection.write_all(opening.needs_tls).await?;
@@ -367,21 +378,4 @@ async fn open(
         }
     }
     Ok(Some(connection))
-}
-
-/// Whether these bytes open an HTTP/2 connection, and have no HEADERS frame yet. False after 1 KiB.
-fn awaits_http2_request(bytes: &[u8]) -> bool {
-    const HEADERS: u8 = 1;
-    let Some(mut frames) = bytes.strip_prefix(HTTP2_PREFACE) else {
-        return false;
-    };
-    // A frame begins with its length in three bytes, its type, and five bytes more.
-    while let [0, high, low, kind, ..] = *frames {
-        if kind == HEADERS {
-            return false;
-        }
-        let length = 9 + usize::from(u16::from_be_bytes([high, low]));
-        frames = frames.get(length..).unwrap_or_default();
-    }
-    bytes.len() < 1_024
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -25,6 +25,8 @@ const CONNECTIONS_MAX: usize = 256;
 pub struct PeerTransport {
     encryption: Encryption,
     transition: Transition,
+    /// See [`Transport::lenient`].
+    is_lenient: bool,
     /// Maps a dialled address back to the advertised one, which the peer's certificate names.
     advertised: Arc<BTreeMap<String, String>>,
     warnings: Arc<Mutex<Warnings>>,
@@ -43,6 +45,7 @@ impl PeerTransport {
                 secrets: secrets.guard_peer_port().then(|| secrets.clone()),
             },
             transition: secrets.transition().clone(),
+            is_lenient: false,
             advertised: Arc::new(advertised.collect()),
             warnings: Arc::default(),
         }
@@ -59,11 +62,13 @@ impl PeerTransport {
                 Err(error) => refusal = Some(error),
             }
         }
-        let keys = self
-            .encryption
-            .secrets
-            .as_ref()
-            .map_or_default(ClusterSecrets::keys);
+        let secrets = self.encryption.secrets.as_ref();
+        let mut keys = secrets.map_or_default(ClusterSecrets::keys);
+        keys.extend(
+            secrets
+                .filter(|_| self.is_lenient)
+                .map_or_default(ClusterSecrets::retired_keys),
+        );
         for key in keys.into_iter().take(secrets_max) {
             if let Ok(link) = key.connect(Tcp.connect(address).await?).await {
                 return Ok(Ok(link));
@@ -88,6 +93,7 @@ impl Transport for PeerTransport {
         Box::pin(async move {
             let error = match this.handshake(&address, usize::MAX).await? {
                 Ok(link) => return Ok(link),
+                Err(_) if this.is_lenient => return Tcp.connect(&address).await,
                 Err(error) => error,
             };
             // That node has not been given its certificate, or the right secret, yet.
@@ -127,6 +133,18 @@ impl Transport for PeerTransport {
                 None => Ok(()),
             }
         })
+    }
+
+    fn lenient(&self) -> Option<Arc<dyn Transport>> {
+        self.encryption.secrets.as_ref()?;
+        Some(Arc::new(Self {
+            is_lenient: true,
+            ..self.clone()
+        }))
+    }
+
+    fn refused_member(&self) -> Option<IpAddr> {
+        self.encryption.secrets.as_ref()?.refused_member()
     }
 
     fn transition(&self) -> Option<&Transition> {

@@ -4,7 +4,9 @@
 //! there are no names and no expiry. The dialling node names its key by ALPN.
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 use quorate_raft::Transition;
@@ -25,6 +27,7 @@ use quorate_tls::rustls::{
 };
 use quorate_tls::server::StartHandshake;
 use quorate_tls::{ClusterSecret, TlsConnector, provider};
+use ring::digest;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{Port, Tls};
@@ -35,10 +38,17 @@ const PROTOCOL_PREFIX: &str = "quorate-peer/";
 /// An Ed25519 private key in PKCS #8 is these bytes and its seed (RFC 8410 §7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
+/// Members call twice a second.
+const REFUSED_MEMBER_FOR: Duration = Duration::from_secs(3);
+
 /// A node's secrets, the newest first, and its part in the transition to them. A node without a secret has none. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterSecrets {
     keys: Arc<RwLock<Vec<Arc<Key>>>>,
+    /// Dropped secrets, the newest first. They only dial nodes that have missed their change.
+    retired: Arc<RwLock<Vec<Arc<Key>>>>,
+    /// When and from where a member of some cluster has last called in plain text, and was refused.
+    refused_member: Arc<RwLock<Option<(Instant, IpAddr)>>>,
     transition: Transition,
     /// False if there are none, or if certificates replace them there.
     guard_peer_port: bool,
@@ -47,6 +57,7 @@ pub struct ClusterSecrets {
 /// One secret, ready for both sides of a handshake.
 pub(crate) struct Key {
     secret: ClusterSecret,
+    token_digest: digest::Digest,
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
 }
@@ -66,8 +77,8 @@ impl ClusterSecrets {
         let keys = secrets.into_iter().map(|secret| Arc::new(Key::new(secret)));
         Self {
             keys: Arc::new(RwLock::new(keys.collect())),
-            transition: Transition::default(),
             guard_peer_port,
+            ..Self::default()
         }
     }
 
@@ -82,6 +93,11 @@ impl ClusterSecrets {
         self.keys.write().truncate(1);
     }
 
+    /// Sets the secrets that no link is accepted with, and that only dial nodes which have missed their change.
+    pub fn set_retired(&self, secrets: Vec<ClusterSecret>) {
+        *self.retired.write() = secrets.into_iter().map(|it| Arc::new(Key::new(it))).collect();
+    }
+
     /// While it runs, the peer port also accepts plain text.
     #[must_use]
     pub fn transition(&self) -> &Transition {
@@ -94,6 +110,27 @@ impl ClusterSecrets {
 
     pub(crate) fn keys(&self) -> Vec<Arc<Key>> {
         self.keys.read().clone()
+    }
+
+    pub(crate) fn retired_keys(&self) -> Vec<Arc<Key>> {
+        self.retired.read().clone()
+    }
+
+    /// Whether this is the SHA-256 digest of the operator's token of one of them.
+    pub(crate) fn has_operator_token(&self, digest: &[u8]) -> bool {
+        self.keys
+            .read()
+            .iter()
+            .any(|key| key.token_digest.as_ref() == digest)
+    }
+
+    pub(crate) fn note_refused_member(&self, from: IpAddr) {
+        *self.refused_member.write() = Some((Instant::now(), from));
+    }
+
+    pub(crate) fn refused_member(&self) -> Option<IpAddr> {
+        let (at, from) = (*self.refused_member.read())?;
+        (at.elapsed() < REFUSED_MEMBER_FOR).then_some(from)
     }
 
     /// The key that a dialling node has named. None if it has named none.
@@ -154,6 +191,7 @@ impl Key {
         server.alpn_protocols = protocols;
         server.send_tls13_tickets = 0;
         Self {
+            token_digest: digest::digest(&digest::SHA256, secret.operator_token().as_bytes()),
             secret,
             client: Arc::new(client),
             server: Arc::new(server),

@@ -133,7 +133,7 @@ impl Registry {
                 protocol: origin.protocol,
                 address: origin.address,
                 name,
-                user: login.user().cloned().unwrap_or_else(guest),
+                user: (login.caller.user.as_ref()).map_or_else(guest, |user| user.name.clone()),
                 vhost,
             },
             connected_at: self.groups.local_time(),

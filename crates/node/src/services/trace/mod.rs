@@ -111,8 +111,7 @@ async fn trace_in_group(
         journal.trace(search)
     };
     let mut trace = if on_disk {
-        let found = tokio::task::spawn_blocking(search).await;
-        found.map_err(|error| BrokerError::Internal(format!("search the journal: {error}")))?
+        crate::net::panics::spawn_blocking(search).await?
     } else {
         search()
     };
