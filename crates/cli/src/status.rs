@@ -73,6 +73,12 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
         },
         || status_text(&answers, &shards, &queues, is_checked, details),
     )?;
+    if let Some(refusal) = refused_login(&answers) {
+        return Err(Failure::Partly {
+            class: Class::Refused,
+            message: format!("a node that may be the leader refuses the login: {refusal}"),
+        });
+    }
     let message = match (leader(&answers), unreachable_leader(&answers)) {
         (Some(_), _) => match unavailable_text(&shards) {
             Some(text) => text,
@@ -100,6 +106,14 @@ fn is_failure(error: &Error) -> bool {
         error.reason(),
         Some(Reason::AccessRefused | Reason::UpgradePending | Reason::VhostNotFound | Reason::Other)
     )
+}
+
+/// While a cluster secret changes, only some nodes accept the operator's login. If none of those leads, another may.
+fn refused_login(answers: &Answers) -> Option<&Error> {
+    let mut errors = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
+    errors
+        .find(|error| error.reason() == Some(Reason::LoginRefused))
+        .filter(|_| leader(answers).is_none())
 }
 
 /// The nodes that claim to lead.
@@ -217,6 +231,7 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, is_checked: bo
         leader(answers),
         problems.is_empty() && leading.is_none_or(sites::standbys_keep_up),
     ) {
+        (None, _) if refused_login(answers).is_some() => "Unknown: a node refuses the login".to_owned(),
         (None, _) if unreachable_leader(answers).is_some() => {
             "Unavailable: the leader cannot be reached from here".to_owned()
         }
@@ -363,6 +378,10 @@ fn disk_table(answers: &Answers) -> String {
 
 /// A paragraph for each problem, with its repair.
 fn problems_text(answers: &Answers) -> String {
+    // The repairs would be for nodes that run.
+    if refused_login(answers).is_some() {
+        return String::new();
+    }
     // It comes first, because the repairs of single nodes need a majority.
     let lost_majority = lost_majority_text(answers).filter(|_| unreachable_leader(answers).is_none());
     let mut text = lost_majority.unwrap_or_default();

@@ -123,7 +123,7 @@ impl NodeDetails {
 pub struct NodeFinding {
     /// `stalled`, `stuck-disk`, `broken-link`, `repeated-elections`, `slow-disk`, `clock-offset`, `certificate-expiry`,
     /// `certificate-refused`, `dropped-log-lines`, `superseded-copy`, `issuer-unavailable`, `history-trimmed`, `limit-near`,
-    /// `secret-pending`, `connection-panic` or `too-few-voters`. Later releases may add kinds.
+    /// `secret-pending`, `foreign-caller`, `connection-panic` or `too-few-voters`. Later releases may add kinds.
     pub kind: String,
     /// What is wrong, as the words that follow the node's name.
     pub problem: String,

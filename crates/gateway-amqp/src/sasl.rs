@@ -68,7 +68,13 @@ impl Sasl {
 
     /// The names that AMQP 0-9-1 offers.
     pub(crate) fn offered(&self, has_password: Option<bool>) -> Vec<&'static str> {
-        let is_usable = |mechanism| mechanism != Mechanism::External || self.offers_external(has_password);
+        // Without passwords, a client learns why its certificate is refused only if it tries.
+        let takes_passwords = [Mechanism::Plain, Mechanism::Amqplain]
+            .iter()
+            .any(|it| !self.disabled.contains(it));
+        let is_usable = |mechanism| {
+            mechanism != Mechanism::External || !takes_passwords || self.offers_external(has_password)
+        };
         let offered = Mechanism::ALL.into_iter().filter(|&mechanism| {
             mechanism != Mechanism::Anonymous && is_usable(mechanism) && !self.disabled.contains(&mechanism)
         });

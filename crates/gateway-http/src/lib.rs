@@ -59,16 +59,20 @@ struct Metrics {
     unread: UnreadPages,
 }
 
-/// Answers on the health port until `shutdown` resolves.
+/// Answers on the health port until `shutdown` resolves. Without `has_metrics`, it serves only the probes.
 #[inline(never)]
 pub fn serve(
     listener: Listener,
     sites: Sites,
     broker: Broker,
+    has_metrics: bool,
     rabbitmq: Option<RabbitmqMetrics>,
     shutdown: Task,
 ) -> Task {
-    let service = health(broker.clone()).merge(metrics(&broker, true, rabbitmq));
+    let mut service = health(broker.clone());
+    if has_metrics {
+        service = service.merge(metrics(&broker, true, rabbitmq));
+    }
     let content = Content::Metrics { is_open: false };
     serve_router(listener, broker, service, Guard { sites, content }, shutdown)
 }

@@ -137,7 +137,7 @@ impl Membership {
         .await;
     }
 
-    /// While this node leads, calls the addresses of superseded clusters that no member has now, and the learners, which may be
+    /// While this node leads, or has retired secrets, calls the addresses of superseded clusters that no member has now, and the learners, which may be
     /// survivors that do not know this node. They may have been down while this cluster got its secret, so the calls are `lenient`.
     pub(crate) async fn tell_superseded(self, lenient: Option<Pool>) {
         let pool = lenient.as_ref().unwrap_or(&self.pool);
@@ -147,7 +147,11 @@ impl Membership {
     }
 
     async fn tell_once(&self, pool: &Pool) {
-        let Ok(membership) = self.lead() else { return };
+        // The leader may have joined after a change of the secret.
+        if self.lead().is_err() && !(pool.transport().has_retired_secrets() && self.leader().is_some()) {
+            return;
+        }
+        let membership = self.effective();
         let ((superseded, successor), mut addresses) = {
             let state = self.state.broker.read();
             let addresses = state

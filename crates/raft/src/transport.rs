@@ -55,6 +55,10 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     fn lenient(&self) -> Option<Arc<dyn Transport>> {
         None
     }
+    /// Whether the [lenient](Self::lenient) transport has former secrets, which a node that has joined later lacks.
+    fn has_retired_secrets(&self) -> bool {
+        false
+    }
     /// The address of a member of some cluster, if it has called without the secret in the last seconds.
     fn refused_member(&self) -> Option<IpAddr> {
         None

@@ -31,8 +31,7 @@ use crate::protocols::PROTOCOLS;
 use crate::rabbitmq::{self, CONFIG_DIR, Translated, Variables};
 use crate::settings::{Overrides, Settings, host_name};
 use crate::telemetry::LogFormat;
-use crate::transition::IDENTITY_FILE;
-use crate::{cluster_secret, first_user, recovery};
+use crate::{cluster_secret, first_user, recovery, transition};
 
 /// A smaller journal keeps so few chunks that most traces find nothing.
 const JOURNAL_BYTES_MIN: u64 = 1 << 20;
@@ -132,6 +131,8 @@ pub(crate) struct Config {
     pub(crate) client_listen: SocketAddr,
     pub(crate) client_aliases: ClientAliases,
     pub(crate) http_port: u16,
+    /// False if RabbitMQ's configuration closes or restricts its metrics, and the health port would be a way around that.
+    pub(crate) http_has_metrics: bool,
     /// The listeners that are off until their port is set.
     pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) amqp: quorate_gateway_amqp::Config,
@@ -365,7 +366,7 @@ impl Config {
         };
         let adds_admin = first_user.is_some()
             && first_user::is_first_start(&node.data_dir)
-            && node.data_dir.join(IDENTITY_FILE).exists();
+            && !transition::has_new_disk(&node.data_dir);
         let checks_former_clients = node.logins.exposure != Exposure::Loopback
             && settings.open != Some(false)
             && !is_rabbitmq
@@ -396,6 +397,7 @@ impl Config {
                 false => (bind, client_port).into(),
             },
             client_aliases: client_aliases(&client_alias)?,
+            http_has_metrics: !translated.lacks_metrics_port || settings.rabbitmq_metrics_port.is_some(),
             http_port: known(settings.http_port, "http-port")?,
             endpoints: PROTOCOLS
                 .iter()

@@ -14,11 +14,15 @@ use serde::Deserialize;
 use tracing::{error, info, warn};
 
 use crate::exit::Fatal;
-use crate::first_user::{ASSUMED, record, retry, wait_if};
+use crate::first_user::{record, retry, wait_if};
 use crate::transition::Start;
 use crate::{marker, text_file};
 
 const HASH_FILE: &str = "DEFINITIONS_IMPORTED";
+/// The node has left their import out, because an older release has probably done it. The cluster does not record that.
+const ASSUMED_FILE: &str = "DEFINITIONS_ASSUMED";
+/// The cluster records the hashes of this many files of a directory. Later ones are imported at every change of the directory.
+const FILES_RECORDED_MAX: usize = 150;
 /// The kinds of definitions that decide who may do what.
 const ACCESS_KINDS: [&str; 3] = ["users", "permissions", "topic_permissions"];
 
@@ -80,16 +84,17 @@ impl Definitions {
         if self.files.is_empty() {
             return Ok(());
         }
-        let (hash, hash_file) = (self.hash(), data.join(HASH_FILE));
+        let (hash, hash_file) = (hash_of(&self.files), data.join(HASH_FILE));
         // Discarded: without the file, the cluster's record decides.
         let previous = tokio::fs::read_to_string(&hash_file).await.ok();
-        let assumed = format!("{ASSUMED} {hash}");
+        let assumed_file = data.join(ASSUMED_FILE);
         let imports = match previous {
             _ if self.is_always_imported => true,
-            Some(previous) if previous == assumed => return Ok(()),
             Some(previous) if previous == hash => {
                 // An older release has left no record in the cluster.
-                record(broker, SetupStep::Definitions, hash, false);
+                if !assumed_file.exists() {
+                    record(broker, SetupStep::Definitions, hash, false);
+                }
                 return Ok(());
             }
             previous => {
@@ -104,7 +109,8 @@ impl Definitions {
                             "the definitions are not imported, because an older release may have imported them into this \
                              cluster; if they are new, run `quorate definitions import`"
                         );
-                        return marker::store(hash_file, assumed).await;
+                        marker::store(assumed_file, String::new()).await?;
+                        return marker::store(hash_file, hash).await;
                     }
                     None => true,
                 }
@@ -112,8 +118,13 @@ impl Definitions {
         };
         if imports {
             self.import_files(broker, is_strict).await?;
+            let files = self.files.iter().take(FILES_RECORDED_MAX);
+            let hashes = Vec::from_iter(files.map(|file| hash_of(std::slice::from_ref(file)))).join(" ");
+            wait_if(true, record(broker, SetupStep::DefinitionFiles, hashes, true)).await;
             broker.catch_up_if_possible().await;
         }
+        // Discarded: it is usually missing, and otherwise only keeps later starts from repeating this record.
+        drop(tokio::fs::remove_file(assumed_file).await);
         wait_if(
             true,
             record(broker, SetupStep::Definitions, hash.clone(), imports),
@@ -122,19 +133,21 @@ impl Definitions {
         marker::store(hash_file, hash).await
     }
 
-    /// It is stored, so a test holds its value.
-    fn hash(&self) -> String {
-        let mut hasher = DefaultHasher::new();
-        self.files.iter().for_each(|(_, text)| text.0.hash(&mut hasher));
-        hasher.finish().to_string()
-    }
-
     async fn import_files(&self, broker: &Broker, is_strict: bool) -> Result<(), Fatal> {
         // A dry run of a later file would miss what the earlier ones define.
         if is_strict && let [(path, text)] = &self.files[..] {
             check_complete(path, &import_file(broker, path, &text.0, true).await?)?;
         }
-        for (path, text) in &self.files {
+        // A change of one file must not bring back the users of another.
+        let last_files = broker
+            .setup_record(SetupStep::DefinitionFiles)
+            .pop()
+            .unwrap_or_default();
+        for file @ (path, text) in &self.files {
+            let hash = hash_of(std::slice::from_ref(file));
+            if !self.is_always_imported && last_files.split(' ').any(|known| known == hash) {
+                continue;
+            }
             let report = import_file(broker, path, &text.0, false).await?;
             let lacks_access = (report.counts.iter())
                 .any(|counts| counts.skipped > 0 && ACCESS_KINDS.contains(&counts.kind));
@@ -151,6 +164,13 @@ impl Definitions {
         }
         Ok(())
     }
+}
+
+/// It is stored, so a test holds its value.
+fn hash_of(files: &[(PathBuf, Secret<String>)]) -> String {
+    let mut hasher = DefaultHasher::new();
+    files.iter().for_each(|(_, text)| text.0.hash(&mut hasher));
+    hasher.finish().to_string()
 }
 
 async fn import_file(broker: &Broker, path: &Path, text: &str, is_dry_run: bool) -> Result<Report, Fatal> {
@@ -180,13 +200,10 @@ mod tests {
     /// With another hash, every node would import its files again, and so bring back deleted users.
     #[test]
     fn the_hash_is_that_of_release_0_6_0() {
-        let definitions = Definitions {
-            files: vec![(
-                PathBuf::new(),
-                Secret(r#"{"vhosts":[{"name":"shop"}]}"#.to_owned()),
-            )],
-            ..Definitions::default()
-        };
-        assert_eq!(definitions.hash(), "514501773273523650");
+        let file = (
+            PathBuf::new(),
+            Secret(r#"{"vhosts":[{"name":"shop"}]}"#.to_owned()),
+        );
+        assert_eq!(hash_of(&[file]), "514501773273523650");
     }
 }

@@ -30,8 +30,8 @@ const ADMIN_PASSWORD: &str = "QUORATE_INITIAL_ADMIN_PASSWORD";
 const MARKER_FILE: &str = "DEFAULTS_APPLIED";
 /// The input of a step that has no other.
 pub(crate) const DONE: &str = "done";
-/// In a node's own file: it has left a step out, because an older release has probably taken it. The cluster does not record that.
-pub(crate) const ASSUMED: &str = "assumed";
+/// In the marker file: the node has created no user, because an older release probably has. The cluster does not record that.
+const ASSUMED: &str = "assumed";
 /// `default_queue_type` was `quorum` or `stream` at the last start, so a start without that removes the global parameter.
 const QUORUM_MARKER_FILE: &str = "QUORUM_DEFAULT";
 /// RabbitMQ's configuration had an issuer at the last start, so a start without one removes it.

@@ -56,6 +56,7 @@ impl Endpoint {
 /// Bound, but not served: connections wait.
 pub(crate) struct Listeners {
     http: Listener,
+    http_has_metrics: bool,
     /// With their listener, unless they are served on `http`.
     rabbitmq_metrics: Option<(Option<Listener>, RabbitmqMetrics)>,
     for_clients: ClientListeners,
@@ -121,6 +122,7 @@ impl Listeners {
                 client_aliases: config.client_aliases.clone(),
             },
             http,
+            http_has_metrics: config.http_has_metrics,
         })
     }
 
@@ -166,8 +168,14 @@ impl Listeners {
             }
             shared => (shared.map(|(_, metrics)| metrics), None),
         };
-        let http =
-            quorate_gateway_http::serve(self.http, sites.clone(), broker.clone(), on_health_port, stop());
+        let http = quorate_gateway_http::serve(
+            self.http,
+            sites.clone(),
+            broker.clone(),
+            self.http_has_metrics,
+            on_health_port,
+            stop(),
+        );
         let mut pages = JoinSet::new();
         for served in on_own_port.into_iter().chain([http]) {
             pages.spawn(async {

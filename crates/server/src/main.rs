@@ -180,7 +180,8 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     let mut closing = Box::pin(security::close_peer_port(&config, &broker));
     let set_up = async {
         transition::before_clients(&config, transition, &broker).await?;
-        first_user::set_up(&config, &broker, start).await
+        first_user::set_up(&config, &broker, start).await?;
+        transition::record_set_up(config.data()).await
     };
     tokio::select! {
         biased;

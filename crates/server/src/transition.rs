@@ -19,8 +19,11 @@ use crate::marker;
 /// The directory was created by release 0.7.0 or later, or its cluster has finished the transition.
 const CLOSED_FILE: &str = "CLOSED";
 
+/// The node has begun with a new disk, and has not finished its set-up.
+const NEW_DISK_FILE: &str = "NEW_DISK";
+
 /// Every directory that a node has used has it.
-pub(crate) const IDENTITY_FILE: &str = "IDENTITY";
+const IDENTITY_FILE: &str = "IDENTITY";
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
@@ -70,17 +73,30 @@ pub(crate) async fn record_start<'a>(config: &'a Config, broker: &Broker) -> Res
         transition.set(Stage::New);
     }
     if !transition.is_running() {
-        record_closed(config.data()).await?;
+        create(config.data(), CLOSED_FILE).await?;
     }
     let is_older_backup = is_older && is_restore(config);
     if is_older_backup {
         record_older_release(broker);
     }
+    if !is_member || is_restore(config) {
+        create(config.data(), NEW_DISK_FILE).await?;
+    }
     Ok(Start {
-        has_new_disk: !is_member || is_restore(config),
+        has_new_disk: has_new_disk(config.data()),
         is_older_backup,
         transition,
     })
+}
+
+/// Whether the directory is empty, or no start with it has finished its set-up.
+pub(crate) fn has_new_disk(data: &Path) -> bool {
+    !data.join(IDENTITY_FILE).exists() || data.join(NEW_DISK_FILE).exists()
+}
+
+/// After the first user and the definitions.
+pub(crate) async fn record_set_up(data: &Path) -> Result<(), Fatal> {
+    remove(data, NEW_DISK_FILE).await
 }
 
 /// Keeps clients waiting, so that a node that is about to exit refuses none. Without a leader, [`follow`] decides later.
@@ -104,7 +120,7 @@ pub(crate) async fn follow(config: &Config, transition: &Transition, broker: &Br
     while broker.machine_version() < Transition::ENDS_AT {
         if transition.is_running() {
             if !std::mem::replace(&mut has_checked, true) {
-                forget_closed(config.data()).await?;
+                remove(config.data(), CLOSED_FILE).await?;
                 check_logins(config, transition, broker).await?;
                 record_older_release(broker);
             }
@@ -116,7 +132,7 @@ pub(crate) async fn follow(config: &Config, transition: &Transition, broker: &Br
         broker.wait_for_version(Transition::ENDS_AT, CHECK_EVERY).await;
     }
     transition.end();
-    record_closed(config.data()).await
+    create(config.data(), CLOSED_FILE).await
 }
 
 /// It catches up first, because `auth enable` may have run while this node was down.
@@ -132,7 +148,8 @@ async fn check_logins(config: &Config, transition: &Transition, broker: &Broker)
         return Err(Fatal::usage(LOCKS_OUT));
     }
     let users = broker.users_without_permissions();
-    if users.is_empty() {
+    // The record follows the first check that has passed. A later user without permissions is meant to have none.
+    if users.is_empty() || !broker.setup_record(SetupStep::OlderRelease).is_empty() {
         return Ok(());
     }
     let names = Vec::from_iter(users.iter().map(UserName::as_str)).join(", ");
@@ -156,15 +173,15 @@ fn is_restore(config: &Config) -> bool {
     matches!(config.node.recovery, Some(Recovery::Restore(_)))
 }
 
-async fn record_closed(data: &Path) -> Result<(), Fatal> {
-    match data.join(CLOSED_FILE) {
+async fn create(data: &Path, file: &str) -> Result<(), Fatal> {
+    match data.join(file) {
         path if path.exists() => Ok(()),
         path => marker::store(path, String::new()).await,
     }
 }
 
-async fn forget_closed(data: &Path) -> Result<(), Fatal> {
-    let path = data.join(CLOSED_FILE);
+async fn remove(data: &Path, file: &str) -> Result<(), Fatal> {
+    let path = data.join(file);
     match tokio::fs::remove_file(&path).await {
         Err(error) if path.exists() => Err(Fatal::new(
             Exit::Storage,

@@ -278,6 +278,17 @@ tests:
           - exp_labels: { severity: warning, instance: a, kind: secret-pending }
             exp_annotations: { summary: "The peer port of a accepts more than the cluster secret. Run `quorate cluster status`." }
 
+  - name: a caller of another cluster
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="foreign-caller"}', values: 1x2 }
+    alert_rule_test:
+      - alertname: QuorateForeignCaller
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a, kind: foreign-caller }
+            exp_annotations: { summary: "a may be an accidental second cluster. Run `quorate cluster status`." }
+
   - name: a limit that is nearly reached
     interval: 1m
     input_series:

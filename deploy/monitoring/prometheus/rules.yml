@@ -213,6 +213,13 @@ groups:
         annotations:
           summary: "The peer port of {{ $labels.instance }} accepts more than the cluster secret. Run `quorate cluster status`."
 
+      - alert: QuorateForeignCaller
+        expr: quorate_node_finding{kind="foreign-caller"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} may be an accidental second cluster. Run `quorate cluster status`."
+
       - alert: QuorateIssuerUnavailable
         expr: quorate_node_finding{kind="issuer-unavailable"} == 1
         for: 5m

@@ -261,6 +261,18 @@ async fn a_consumer_of_the_former_secret_ends_with_it() -> Result<()> {
         cluster.restart(node).await?;
         cluster.ready().await?;
     }
+    let with_new = format!("--cluster-secret-file={}", secrets.file(0).display());
+    let names_the_refusal = async || {
+        faults::lead(&cluster, &client, 2).await?;
+        for command in [["cluster", "status"], ["user", "list"]] {
+            let told = program::run(&cluster, &[&command[..], &[&with_new]].concat())?.exits(1)?;
+            ensure!(told.error.contains("the cluster secret is not"), "{told:?}");
+        }
+        Ok(())
+    };
+    cluster
+        .wait_until_ok("the leader's refusal", names_the_refusal)
+        .await?;
     faults::lead(&cluster, &client, 0).await?;
     let mut consumer = client.consume("jobs").open().await?;
     secrets.give(2, &new)?;
@@ -285,13 +297,8 @@ async fn an_empty_node_with_another_secret_forms_no_cluster_at_a_members_address
     let directory = tempfile::tempdir()?;
     let log = directory.path().join("log");
     let _node = tokio::process::Command::new(program::path()?)
-        .args([
-            "serve",
-            "--standalone",
-            "--bind=0.0.0.0",
-            "--client-port=0",
-            "--http-port=0",
-        ])
+        .args(["serve", "--standalone", "--bind=0.0.0.0", "--http-port=0"])
+        .arg(format!("--client-port={}", cluster.ports(2).client))
         .arg(format!("--peer-port={}", cluster.ports(2).peer))
         .current_dir(directory.path())
         .stderr(fs::File::create(&log)?)
@@ -307,6 +314,28 @@ async fn an_empty_node_with_another_secret_forms_no_cluster_at_a_members_address
         cluster.wait_until("a decision", decided).await?,
         "forming no cluster"
     );
+
+    // It cannot know while the members are down. Then it says so when they return.
+    cluster.kill_together(&[0, 1]).await?;
+    let has_formed = async || {
+        fs::read_to_string(&log)
+            .ok()?
+            .contains("formed a cluster")
+            .then_some(())
+    };
+    cluster.wait_until("a second cluster", has_formed).await?;
+    cluster.restart(0).await?;
+    let secret = fs::read_to_string(directory.path().join("quorate-data/CLUSTER_SECRET"))?;
+    let (endpoint, own) = (cluster.endpoint(2), operator(&secret.parse().unwrap()));
+    let own = own.endpoint(&endpoint).connect_lazy()?;
+    let reports = async || {
+        let findings = own.cluster().details_of(&endpoint).await.ok()?.findings;
+        findings
+            .iter()
+            .any(|finding| finding.kind == "foreign-caller")
+            .then_some(())
+    };
+    cluster.wait_until("a finding", reports).await?;
     Ok(())
 }
 

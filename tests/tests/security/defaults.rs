@@ -182,3 +182,25 @@ async fn an_import_leaves_no_password_that_rabbitmq_would_refuse() -> Result<()>
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_more_file_of_definitions_imports_no_other_again() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    fs::write(
+        directory.path().join("1.json"),
+        administrators(&["root", "former"]),
+    )?;
+    let builder = Cluster::builder(1).setting("definitions", directory.path().display().to_string());
+    let mut cluster = builder.client(login("root")).start().await?;
+    let root = cluster.client().await?;
+    root.delete_user("former").await?;
+    fs::write(directory.path().join("2.json"), administrators(&["second"]))?;
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+    let users = root.describe_access().await?.users;
+    assert_eq!(
+        Vec::from_iter(users.iter().map(|user| user.name.as_str())),
+        ["guest", "root", "second"]
+    );
+    Ok(())
+}

@@ -107,7 +107,13 @@ async fn the_clients_of_the_released_binary_are_not_locked_out_unasked() -> Resu
         is_whole(&cluster).await?;
     }
 
-    // The node learns of this only from the others.
+    // The node learns of this only from the others. Its disk still counts as new, so it imports nothing.
+    let file = secrets.file(0).with_extension("json");
+    std::fs::write(
+        &file,
+        r#"{ "users": [{ "name": "former", "password": "s3cret", "tags": "administrator" }] }"#,
+    )?;
+    cluster.set_setting(0, "definitions", file.display().to_string());
     let anonymous = cluster.client().await?;
     anonymous.add_user("root", Some("s3cret"), Role::Admin).await?;
     anonymous.set_auth_enabled(true).await?;
@@ -117,6 +123,8 @@ async fn the_clients_of_the_released_binary_are_not_locked_out_unasked() -> Resu
         cluster.restart(node).await?;
         is_whole(&cluster).await?;
     }
+    let users = cluster.client().await?.describe_access().await?.users;
+    ensure!(users.iter().all(|user| user.name != "former"), "{users:?}");
     wait_for_version(&cluster, NEWEST).await
 }
 
@@ -157,6 +165,11 @@ async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open()
     cluster.restart(0).await?;
     is_whole(&cluster).await?;
     ensure!(has_ops(&anonymous).await?);
+
+    // A user who has been left without permissions since then stops no start.
+    anonymous.add_user("later", None, Role::User).await?;
+    cluster.restart(0).await?;
+    is_whole(&cluster).await?;
 
     // The backup has no record, so it may be from after the deletion of that user.
     cluster.kill_together(&[0, 1, 2]).await?;

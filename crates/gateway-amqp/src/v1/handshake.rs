@@ -78,6 +78,10 @@ pub(super) async fn log_in(wire: &mut Wire, broker: &Broker, sasl: &Sasl) -> Res
     if offers_external {
         mechanisms.extend(CERTIFICATE_MECHANISMS);
     }
+    // The list must not be empty. This login is then refused, with the reason.
+    if mechanisms.is_empty() {
+        mechanisms.push(Mechanism::External.name());
+    }
     let by_certificate = certificate
         .filter(|_| is_enabled(Mechanism::External))
         .map(|name| Credentials::Certificate(name.to_owned()));

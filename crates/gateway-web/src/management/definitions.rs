@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_node::types::Role;
 use quorate_rabbitmq::definitions::{self, off_runtime};
 use serde_json::value::{RawValue, to_raw_value};
 
@@ -63,15 +62,7 @@ pub(super) async fn import(call: &Call) -> Answer {
         }
     };
     let text = off_runtime(write).await??;
-    // Permissions bind an administrator on such a node, but not in an import, which could grant them anyway.
-    let is_unbound = call.visitor.web.checks_tags
-        && call.broker.has_role(Role::Admin)
-        && call.broker.identity().is_some_and(|user| user.is_stored);
-    let importer = match is_unbound {
-        true => call.broker.for_operator(),
-        false => call.broker.clone(),
-    };
-    let report = definitions::import(&importer, vhost.unwrap_or_default(), text, false).await?;
+    let report = definitions::import(&call.broker, vhost.unwrap_or_default(), text, false).await?;
     match report.counts.iter().map(|counts| counts.skipped).sum() {
         0_u64 => done(),
         skipped => Err(Problem::invalid(format_args!(

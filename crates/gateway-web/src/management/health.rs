@@ -2,12 +2,23 @@
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
+use quorate_node::Broker;
 use serde_json::{Value, json};
 
 use super::Call;
 use super::answer::{Answer, json_text, merged, not_found};
 use super::nodes::{self, Node};
 use crate::problem::Problem;
+
+/// RabbitMQ serves these without a login, for load balancers.
+pub(super) const PROBES: [&str; 2] = [
+    "health/checks/is-in-service",
+    "health/checks/ready-to-serve-clients",
+];
+
+pub(super) fn probe(broker: &Broker) -> Answer {
+    verdict(broker.ready().err().map(|reason| json!({ "reason": reason })))
+}
 
 pub(super) async fn alarms(call: &Call) -> Answer {
     let details = nodes::selected(call)
@@ -26,11 +37,11 @@ pub(super) async fn local_alarms(call: &Call) -> Answer {
 }
 
 pub(super) async fn ready(call: &Call) -> Answer {
-    let problem = match call.has("node") {
-        true => why_not_ready(&nodes::selected(call).await?.pop().ok_or_else(not_found)?).map(str::to_owned),
-        false => call.broker.ready().err(),
-    };
-    verdict(problem.map(|reason| json!({ "reason": reason })))
+    if !call.has("node") {
+        return probe(&call.broker);
+    }
+    let node = nodes::selected(call).await?.pop().ok_or_else(not_found)?;
+    verdict(why_not_ready(&node).map(|reason| json!({ "reason": reason })))
 }
 
 pub(super) async fn quorum_critical(call: &Call) -> Answer {

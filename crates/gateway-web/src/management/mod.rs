@@ -60,6 +60,10 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
         return StatusCode::NOT_FOUND.into_response();
     }
     let method = request.method().clone();
+    if visitor.web.checks_tags && method.is_safe() && health::PROBES.contains(&path) {
+        return health::probe(&visitor.web.broker)
+            .unwrap_or_else(|problem| answer::error(problem, &method, false));
+    }
     let route = match routes::find(&method, path) {
         Ok(route) => route,
         Err(problem) => return answer::error(problem, &method, false),

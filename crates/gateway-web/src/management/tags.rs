@@ -21,7 +21,7 @@ pub(super) async fn check_call(call: &Call) -> Result<()> {
     let tags: &[&str] = match (segments.next().unwrap_or_default(), segments.count()) {
         ("global-parameters", _) => &["policymaker", "administrator"],
         ("vhosts", 1) => &["administrator"],
-        ("vhosts", _) => return Ok(()),
+        ("vhosts" | "consumers", _) => return Ok(()),
         // A monitor sees a vhost without permissions only in the lists of all vhosts.
         (resource, _) => {
             let is_exempt = resource != "aliveness-test" && call.broker.has_role(Role::Admin);

@@ -39,7 +39,6 @@ pub(super) async fn without_permissions(call: &Call) -> Answer {
 
 pub(super) async fn put(call: &Call) -> Answer {
     let (name, tags) = (call.user()?, call.names("tags")?.ok_or_else(|| missing("tags"))?);
-    check_unprotected(call, &name).await?;
     let hash = match (call.text("password")?, call.text("password_hash")?) {
         (None, None) => None,
         (None | Some(""), None | Some("")) => Some(Secret(String::new())),
@@ -74,7 +73,6 @@ pub(super) async fn put(call: &Call) -> Answer {
 }
 
 pub(super) async fn delete(call: &Call) -> Answer {
-    check_unprotected(call, &call.user()?).await?;
     call.broker.delete_user(None, call.user()?).await?;
     done()
 }
@@ -85,9 +83,8 @@ pub(super) async fn bulk_delete(call: &Call) -> Answer {
         return Err(Problem::invalid(format_args!("users: at most {BULK_MAX}")));
     }
     let mut deleted = Vec::new();
-    let protected = protected(call).await?;
     let names = names.iter().filter_map(|name| UserName::new(name).ok());
-    for name in names.filter(|name| !protected.contains(name)) {
+    for name in names.filter(|name| !call.broker.is_protected(name)) {
         match call.broker.delete_user(None, name.clone()).await {
             Ok(_) => deleted.push(name.to_string()),
             Err(error) if error.reason() == Reason::UserNotFound => {}
@@ -95,25 +92,6 @@ pub(super) async fn bulk_delete(call: &Call) -> Answer {
         }
     }
     done()
-}
-
-/// On a node with RabbitMQ's rules, only `rabbitmqctl` changes a user with the tag `protected`.
-async fn protected(call: &Call) -> Result<Vec<UserName>> {
-    if !call.visitor.web.checks_tags || call.broker.user().is_none() {
-        return Ok(Vec::new());
-    }
-    let mut users = call.broker.access().await?.1.users;
-    users.retain(|_, user| user.has_tag("protected"));
-    Ok(users.into_keys().collect())
-}
-
-async fn check_unprotected(call: &Call, name: &UserName) -> Result<()> {
-    match protected(call).await?.contains(name) {
-        true => Err(Problem::invalid(format_args!(
-            "user '{name}' has the tag protected; change it with rabbitmqctl"
-        ))),
-        false => Ok(()),
-    }
 }
 
 /// Users and quotas, without the users other than the path's. The path's user and vhost must exist.

@@ -32,7 +32,7 @@ pub(crate) struct Login {
     pub(super) expiry: Expiry,
     /// Some if it has logged in on this node with the token of an identity provider.
     pub(super) provider_token: Option<SharedToken>,
-    /// An HTTP proxy has passed its request on.
+    /// A proxy has passed its connection or its request on.
     pub(super) is_proxied: bool,
 }
 
@@ -92,11 +92,11 @@ impl Login {
             access: self.access.clone(),
             caller: Arc::default(),
             account: socket.account.clone(),
+            is_proxied: socket.is_proxied(),
             socket: Some(socket),
             mac_key: None,
             expiry: Expiry::default(),
             provider_token: None,
-            is_proxied: false,
         }
     }
 

@@ -87,7 +87,7 @@ pub(crate) struct Access {
     pub(crate) passwords: passwords::Passwords,
     pub(crate) fetches: jwt::Fetches,
     pub(crate) secrets: ClusterSecrets,
-    logins: Logins,
+    pub(crate) logins: Logins,
     /// The setting `require-login`, until the cluster has that rule.
     requires_login: AtomicBool,
     /// With its digest.

@@ -449,15 +449,15 @@ impl Rights<'_> {
     }
 
     pub(crate) fn write_to_queue(&self, vhost: &str, queue: &str) -> Checked {
+        if self.access.logins.follows_rabbitmq {
+            return self.check_name(Action::Write, ExchangeName::KIND, vhost, DEFAULT_EXCHANGE);
+        }
         if is_for_replies(queue) && self.limited.as_ref().is_none_or(|limits| limits.may_reply(vhost))
             || self.allows_name(Action::Write, vhost, DEFAULT_EXCHANGE)
         {
             return Ok(());
         }
-        match self.access.logins.follows_rabbitmq {
-            true => self.check_name(Action::Write, ExchangeName::KIND, vhost, DEFAULT_EXCHANGE),
-            false => self.check_name(Action::Write, QueueName::KIND, vhost, queue),
-        }
+        self.check_name(Action::Write, QueueName::KIND, vhost, queue)
     }
 
     pub(crate) fn write_to_exchange<'k>(

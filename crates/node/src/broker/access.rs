@@ -10,7 +10,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::{ExchangeName, Millis, RequestId, ShardId, TokenName, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
-use quorate_core::{MachineVersion, Partial};
+use quorate_core::{MachineVersion, Partial, StateMachine};
 
 use super::{Broker, SetupStep};
 use crate::access::{Identity, check_permissions, check_topic_permissions, check_user_name, new_api_token};
@@ -167,6 +167,7 @@ impl Broker {
         password: Option<&[u8]>,
         role: Option<Role>,
     ) -> Answered<()> {
+        self.check_unprotected(&name)?;
         let password_hash = self.hash_for_admin(password).await?;
         self.change_access(
             id,
@@ -191,6 +192,7 @@ impl Broker {
         tags: Vec<String>,
     ) -> Answered<bool> {
         check_user_name(&name)?;
+        self.check_unprotected(&name)?;
         if self.root().machine_version() < MachineVersion::V3 {
             let exists = self
                 .root()
@@ -224,6 +226,42 @@ impl Broker {
         };
         let passwords = &self.groups().access().passwords;
         passwords.verify(GUEST, Some(&hash.0), GUEST.as_bytes()).await
+    }
+
+    /// Whether the caller may not change this user. As in RabbitMQ, only the operator changes one with the tag `protected`.
+    #[must_use]
+    pub fn is_protected(&self, name: &UserName) -> bool {
+        let has_tag = |state: &StateMachine| {
+            state
+                .users()
+                .get(name)
+                .is_some_and(|user| user.has_tag("protected"))
+        };
+        self.groups().access().logins.follows_rabbitmq
+            && self.user().is_some()
+            && self.groups().look_at_root(has_tag)
+    }
+
+    fn check_unprotected(&self, name: &UserName) -> Result<(), BrokerError> {
+        match self.has_role(Role::Admin) && self.is_protected(name) {
+            true => Err(invalid(
+                "user",
+                format!("'{name}' has the tag protected; change it with rabbitmqctl"),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// The handle for an import of definitions. Where permissions bind an administrator, they do not in an import, which could
+    /// grant them anyway.
+    #[must_use]
+    pub fn for_import(&self) -> Self {
+        let is_stored_admin =
+            self.has_role(Role::Admin) && self.identity().is_some_and(|user| user.is_stored);
+        match self.groups().access().logins.follows_rabbitmq && is_stored_admin {
+            true => self.for_operator(),
+            false => self.clone(),
+        }
     }
 
     /// The user that this handle acts for, as this node knows it.
@@ -260,6 +298,7 @@ impl Broker {
 
     /// Deletes a user. Every node closes that user's connections. Without `guest`, logins are required.
     pub async fn delete_user(&self, id: Option<RequestId>, name: UserName) -> Answered<()> {
+        self.check_unprotected(&name)?;
         if name.as_str() == GUEST
             && self
                 .groups()

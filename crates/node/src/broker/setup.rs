@@ -27,6 +27,8 @@ pub enum SetupStep {
     FirstUser,
     /// The input is the hash of the files.
     Definitions,
+    /// The input has the hash of each file. Only the newest is recorded.
+    DefinitionFiles,
     /// An older release has run the cluster, and has recorded none of its steps. It has one input.
     OlderRelease,
 }
@@ -42,6 +44,7 @@ impl SetupStep {
         let name = match self {
             Self::FirstUser => "first_user",
             Self::Definitions => "definitions",
+            Self::DefinitionFiles => "definition_files",
             Self::OlderRelease => "older_release",
         };
         format!("{PARAMETER_PREFIX}{name}")
@@ -78,7 +81,7 @@ impl Broker {
     /// Makes an input the newest in the [record](Self::setup_record) of a step.
     pub async fn record_setup(&self, step: SetupStep, input: &str) -> Result<(), BrokerError> {
         let mut inputs = self.setup_record(step);
-        inputs.retain(|known| known != input);
+        inputs.retain(|known| known != input && !matches!(step, SetupStep::DefinitionFiles));
         inputs.push(input.to_owned());
         inputs.drain(..inputs.len().saturating_sub(INPUTS_MAX));
         let (name, json) = (step.parameter(), Some(serde_json::json!(inputs).to_string()));

@@ -63,6 +63,8 @@ pub enum NodeFindingKind {
     TooFewVoters,
     /// Its peer port accepts more than its cluster secret: plain text in an upgrade, or a former secret.
     SecretPending,
+    /// A member of some cluster calls it without its secret, so it may have formed a second cluster at a member's address.
+    ForeignCaller,
 }
 
 /// Something that an operator should repair on a node.
@@ -95,6 +97,7 @@ impl NodeFindingKind {
             Self::LimitNear => "limit-near",
             Self::TooFewVoters => "too-few-voters",
             Self::SecretPending => "secret-pending",
+            Self::ForeignCaller => "foreign-caller",
         }
     }
 
@@ -129,6 +132,9 @@ impl NodeFindingKind {
             Self::TooFewVoters => "start empty nodes, and run `quorate cluster add` for each",
             Self::SecretPending => {
                 "run every member and standby with this release and the same cluster secret, and without machine-version-max"
+            }
+            Self::ForeignCaller => {
+                "if this node has lost its disk, consume its messages, and add it empty to that cluster, with its secret; otherwise stop the caller"
             }
             Self::LimitNear => {
                 "remove unused ones, let clients declare temporary ones as auto-delete, or add memory if that is short"
@@ -165,6 +171,7 @@ pub fn node_findings(broker: &Broker) -> Vec<NodeFinding> {
         (NodeFindingKind::LimitNear, near_limits(broker)),
         (NodeFindingKind::TooFewVoters, too_few_voters(broker)),
         (NodeFindingKind::SecretPending, pending_secret(broker)),
+        (NodeFindingKind::ForeignCaller, foreign_caller(broker)),
         (
             NodeFindingKind::SupersededCopy,
             broker.groups().superseded_copies(),
@@ -202,6 +209,13 @@ fn pending_secret(broker: &Broker) -> Option<String> {
         2.. => Some("accepts a former cluster secret until every member has the new one".to_owned()),
         _ => None,
     }
+}
+
+fn foreign_caller(broker: &Broker) -> Option<String> {
+    let caller = broker.groups().access().secrets.refused_member()?;
+    Some(format!(
+        "is called from {caller} by a member of a cluster with another secret, and may be an accidental second cluster"
+    ))
 }
 
 fn trimmed_histories(broker: &Broker) -> Option<String> {

@@ -8,7 +8,7 @@ use quorate_node::memory::Decoding;
 use quorate_node::types::{Command, GUEST, LoginRule, QueueType, Role, SettingsPatch, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
 
-use super::format::{File, Placement};
+use super::format::{File, Placement, User};
 use super::plan::{Change, Planned, Planner, Step, put};
 use super::topology::Topology;
 use crate::arguments::Invalid;
@@ -86,6 +86,7 @@ async fn run(
     is_dry_run: bool,
 ) -> Result<Report, BrokerError> {
     broker.require_role(Role::Admin)?;
+    let broker = &broker.for_import();
     // The parser runs to its end also if the client disconnects.
     let decoding = Decoding::file(json.as_bytes(), usize::MAX)?;
     let parsing = broker.account().charge_decoded(decoding);
@@ -306,7 +307,10 @@ impl Import<'_> {
             return Ok(());
         }
         let has_only_guest = file.users.iter().all(|user| user.name == GUEST);
-        let is_unrestricted = file.topic_permissions.is_empty()
+        // The guest of a new cluster has no tag and no permissions.
+        let is_admin = |user: &User| Role::of_tags(&user.tags.names()) == Role::Admin;
+        let is_unrestricted = (file.is_own() || file.users.iter().all(is_admin))
+            && file.topic_permissions.is_empty()
             && (file.permissions.iter()).all(|it| [&it.configure, &it.write, &it.read] == [".*"; 3]);
         if has_only_guest && is_unrestricted && self.broker.admits_default_guest().await? {
             return Ok(());

@@ -32,7 +32,8 @@ impl Planner {
             self.topology.users.get(&name).cloned().unwrap_or_default(),
             given.tags.names(),
         );
-        let is_cleared = given.password_hash.as_deref() == Some("");
+        // As in RabbitMQ, a definition without a password removes it. One with an unsupported hash keeps it.
+        let is_cleared = given.password_hash.as_deref().is_none_or(str::is_empty);
         user.password_hash = password_hash.or(user.password_hash.filter(|_| !is_cleared));
         if user.all_tags() != tags {
             (user.role, user.tags) = (Role::of_tags(&tags), tags);

@@ -254,6 +254,10 @@ impl Term {
         };
         for (item, number) in items.iter().zip(1..) {
             match item.as_pair() {
+                Some((host, port)) if name.ends_with("_listeners") => {
+                    let port = port.as_text().unwrap_or_default();
+                    flat.push((format!("{name}.{number}"), format!("{host}:{port}")));
+                }
                 Some((key, value)) => value.flatten(format!("{name}.{key}"), flat),
                 None => item.flatten(format!("{name}.{number}"), flat),
             }

@@ -3,7 +3,7 @@
 //! 1. the variables of the AMQP port,
 //! 2. `rabbitmq.conf`, and then the files of `conf.d` by name,
 //! 3. `rabbitmq.config` or `advanced.config`,
-//! 4. the `_ERL_ARGS` variables,
+//! 4. Erlang's `ERL_FLAGS`, and then the `_ERL_ARGS` variables,
 //! 5. the variables of the default user.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -123,6 +123,10 @@ impl Keys {
         }
         if let Some(path) = erlang {
             erlang::add_file(&mut keys, path)?;
+        }
+        for name in ["ERL_AFLAGS", "ERL_FLAGS", "ERL_ZFLAGS"] {
+            let arguments = variables.take_any(name).unwrap_or_default();
+            erlang::add_arguments(&mut keys, &arguments, name, warnings)?;
         }
         for name in [
             "SERVER_ERL_ARGS",

@@ -473,6 +473,8 @@ fn a_restriction_that_is_not_honoured_refuses_every_start() {
         "management.disable_basic_auth = true",
         "management.require_auth_for_api_reference = true",
         "management.restrictions.operator_policy_changes.disabled = true",
+        "management.listener.ssl = true\nmanagement.listener.ssl_opts.verify = verify_peer",
+        "[{rabbitmq_prometheus, [{ssl_config, [{ssl_opts, [{verify, verify_peer}]}]}]}].",
         "proxy_protocol = true",
         "ssl_options.crl_check = peer",
         "trust_store.directory = /trusted",
@@ -697,4 +699,31 @@ fn the_default_queue_type_is_honoured_or_refused() {
         Ok(Some("quorum"))
     );
     assert!(name("default_queue_type = fast").is_err());
+}
+
+#[test]
+fn a_host_name_of_a_listener_is_not_taken_for_its_label() {
+    let is_everywhere = |(settings, _): (Settings, _)| settings.amqp_port.is_some();
+    assert!(!conf("[{rabbit, [{tcp_listeners, [{localhost, 5672}]}]}].").is_ok_and(is_everywhere));
+}
+
+#[test]
+fn definitions_without_users_create_no_guest() {
+    for key in ["load_definitions", "management.load_definitions"] {
+        let conf = format!("{key} = DIR/d.json");
+        let setup = Setup::new(&[("rabbitmq.conf", &conf), ("d.json", r#"{"vhosts": []}"#)]);
+        let first_user = setup.translate(&[], &[]).unwrap().1.first_user;
+        assert_matches!(first_user, Some(FirstUser::Rabbitmq(None)), "{key}");
+    }
+}
+
+#[test]
+fn the_flags_of_erlang_are_read() {
+    let variables = [("ERL_FLAGS", "-rabbit loopback_users [ops]")];
+    let users = Setup::new(&[])
+        .translate(&variables, &[])
+        .unwrap()
+        .1
+        .loopback_users;
+    assert_eq!(Vec::from_iter(users.iter().map(UserName::as_str)), ["ops"]);
 }

@@ -16,9 +16,9 @@ const DEFINITIONS_KEYS: [&str; 3] = [
 
 impl Translation<'_> {
     pub(super) fn users(&mut self, data: &Path, config_dir: &Path) -> Result<(), String> {
-        // RabbitMQ creates no guest then. The management plugin's key does not have that effect.
+        // RabbitMQ creates no guest then.
         let is_loaded = |name| self.keys.get(name).is_some_and(|key| key.value != "none");
-        let has_definitions = DEFINITIONS_KEYS[..2].iter().copied().any(is_loaded);
+        let has_definitions = DEFINITIONS_KEYS.into_iter().any(is_loaded);
         let defined = self.definitions(config_dir)?;
         let (mut user, is_configured) = (None, self.keys.iter().any(|key| key.is_under("default_user")));
         let default = self.default_user()?;

@@ -84,6 +84,16 @@ async fn every_port_needs_a_login_and_the_web_port_a_tag() -> Result<()> {
     let anonymous = node.client(Client::builder())?;
     assert_eq!(reason(anonymous.describe_access().await)?, Reason::LoginRefused);
     assert_eq!(status(node.ports.http, "GET /metrics", "", "").await?, 401);
+    assert_ne!(
+        status(web, "GET /api/health/checks/is-in-service", "", "").await?,
+        401
+    );
+    node.tool(0, "rabbitmqctl add_user kept secret")?;
+    node.tool(0, "rabbitmqctl set_user_tags kept protected")?;
+    for request in ["DELETE /api/users/kept", "DELETE /api/v1/users/kept"] {
+        assert_eq!(status(web, request, "guest:guest", "").await?, 400, "{request}");
+    }
+    node.tool(0, "rabbitmqctl delete_user kept")?;
     node.tool(0, "rabbitmqctl add_user shop secret")?;
     node.tool(0, "rabbitmqctl set_permissions shop .* .* .*")?;
     node.amqp("shop:secret").await?;
@@ -109,6 +119,7 @@ async fn every_port_needs_a_login_and_the_web_port_a_tag() -> Result<()> {
         ("nodes", 200),
         ("exchanges/%2F", 200),
         ("exchanges/other", 401),
+        ("consumers/other", 200),
         ("exchanges/missing", 404),
         ("vhosts/%2F", 401),
         ("global-parameters", 401),
@@ -301,6 +312,23 @@ async fn a_listener_keeps_to_its_ciphers_and_its_depth() -> Result<()> {
             Err(error) => error.to_string(),
         };
         assert_eq!(greeting.contains("PLAIN"), is_served, "{option}: {greeting}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_health_port_is_no_way_around_restricted_metrics() -> Result<()> {
+    let mut node = DropIn::new()?;
+    assert!(
+        node.start("prometheus.tcp.listener = none").await?,
+        "{}",
+        node.log()?
+    );
+    for (path, expected) in [("healthz", 200), ("metrics", 404)] {
+        assert_eq!(
+            status(node.ports.http, &format!("GET /{path}"), "guest:guest", "").await?,
+            expected
+        );
     }
     Ok(())
 }

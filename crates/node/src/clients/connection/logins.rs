@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
 use hyper::HeaderMap;
-use hyper::header::{FORWARDED, HeaderName};
 use parking_lot::Mutex;
 use quorate_core::ids::{UserName, VhostName};
 
@@ -19,7 +18,15 @@ const REMEMBERED_MAX: usize = 16;
 /// The fewest bytes that HTTP/2 needs for headers above [`LOGIN_BYTES_MAX`]: its shortest Huffman code has five bits.
 const OVERSIZED_BYTES_MIN: usize = LOGIN_BYTES_MAX * 5 / 8;
 
-const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+/// A request with one of these has come through a proxy.
+const PROXY_HEADERS: [&str; 6] = [
+    "forwarded",
+    "via",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-real-ip",
+];
 
 /// How one socket counts against the quotas: once for each user and vhost, whichever of its logins are still cached.
 type Registrations = Arc<Mutex<BTreeMap<(Option<UserName>, VhostName), Registration>>>;
@@ -59,7 +66,7 @@ impl Logins {
     /// cached apart, so that it never gets one that was checked for a local client.
     #[must_use]
     pub fn of_request(self: &Arc<Self>, headers: &HeaderMap) -> &Arc<Self> {
-        if !headers.contains_key(FORWARDED) && !headers.contains_key(X_FORWARDED_FOR) {
+        if !headers.keys().any(|name| PROXY_HEADERS.contains(&name.as_str())) {
             return self;
         }
         self.proxied.get_or_init(|| {

@@ -143,6 +143,10 @@ impl Transport for PeerTransport {
         }))
     }
 
+    fn has_retired_secrets(&self) -> bool {
+        (self.encryption.secrets.as_ref()).is_some_and(|secrets| !secrets.retired_keys().is_empty())
+    }
+
     fn refused_member(&self) -> Option<IpAddr> {
         self.encryption.secrets.as_ref()?.refused_member()
     }

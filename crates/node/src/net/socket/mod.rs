@@ -229,6 +229,13 @@ impl Socket {
 }
 
 impl Control {
+    /// Whether a PROXY header has named its client.
+    pub(crate) fn is_proxied(&self) -> bool {
+        self.tcp
+            .as_ref()
+            .is_some_and(|tcp| tcp.peer != self.origin.address)
+    }
+
     /// The client's protocol and address.
     #[must_use]
     pub fn origin(&self) -> Origin {

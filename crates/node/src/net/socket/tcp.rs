@@ -45,6 +45,8 @@ pub(crate) struct TcpProbe {
     /// The socket's two ends as `/proc/net/tcp` prints them.
     pub(super) ends: String,
     pub(super) local: SocketAddr,
+    /// The other end, which may be a proxy.
+    pub(super) peer: SocketAddr,
     pub(crate) is_tls: bool,
 }
 
@@ -64,6 +66,7 @@ impl Tcp {
         let ends = format!("{} {}", in_proc(local), in_proc(peer));
         let stream = Arc::new(Mutex::new(stream));
         let probe = TcpProbe {
+            peer,
             stream: Arc::downgrade(&stream),
             ends,
             local,
