@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_node::broker::SetupStep;
 use quorate_node::config::Exposure;
-use quorate_node::types::UserName;
+use quorate_node::types::{Role, UserName};
 use quorate_node::{Broker, Recovery, Stage, Transition};
 
 use crate::config::Config;
@@ -122,6 +122,7 @@ pub(crate) async fn follow(config: &Config, transition: &Transition, broker: &Br
             if !std::mem::replace(&mut has_checked, true) {
                 remove(config.data(), CLOSED_FILE).await?;
                 check_logins(config, transition, broker).await?;
+                warn_of_users_without_permissions(broker).await;
                 record_older_release(broker);
             }
             let unproven = broker.unproven_members().await;
@@ -147,17 +148,36 @@ async fn check_logins(config: &Config, transition: &Transition, broker: &Broker)
     if broker.refuses_former_clients() {
         return Err(Fatal::usage(LOCKS_OUT));
     }
-    let users = broker.users_without_permissions();
     // The record follows the first check that has passed. A later user without permissions is meant to have none.
-    if users.is_empty() || !broker.setup_record(SetupStep::OlderRelease).is_empty() {
+    if !broker.setup_record(SetupStep::OlderRelease).is_empty() {
         return Ok(());
     }
-    let names = Vec::from_iter(users.iter().map(UserName::as_str)).join(", ");
+    // A monitor without permissions is usually a scraper, which needs none.
+    let Some(names) = users_without_permissions(broker, &[Role::User]) else {
+        return Ok(());
+    };
     Err(Fatal::usage(format!(
         "these users have no permissions, which since release 0.7.0 hold without `auth enable` too: {names}. Nothing was upgraded. \
          Give each its permissions with `quorate permission set USER`, or delete it, while release 0.6.0 runs. To refuse them \
          and all clients without a login now, start this node with --open=false"
     )))
+}
+
+/// Names the users for whom [`check_logins`] does not stop the node.
+async fn warn_of_users_without_permissions(broker: &Broker) {
+    broker.catch_up_if_possible().await;
+    if let Some(users) = users_without_permissions(broker, &[Role::User, Role::Monitor]) {
+        tracing::warn!(
+            users,
+            "these users have no permissions, which since release 0.7.0 hold without `auth enable` too. \
+             If one publishes or consumes, run `quorate permission set USER`"
+        );
+    }
+}
+
+fn users_without_permissions(broker: &Broker, roles: &[Role]) -> Option<String> {
+    let users = broker.users_without_permissions(roles);
+    (!users.is_empty()).then(|| Vec::from_iter(users.iter().map(UserName::as_str)).join(", "))
 }
 
 fn record_older_release(broker: &Broker) {

@@ -161,10 +161,12 @@ async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open()
         )
     };
     anonymous.delete_user("app").await?;
+    anonymous.add_user("scraper", None, Role::Monitor).await?;
     cluster.set_setting(0, "definitions", file.display().to_string());
     cluster.restart(0).await?;
     is_whole(&cluster).await?;
     ensure!(has_ops(&anonymous).await?);
+    logged(&cluster, 0, "If one publishes or consumes").await?;
 
     // A user who has been left without permissions since then stops no start.
     anonymous.add_user("later", None, Role::User).await?;

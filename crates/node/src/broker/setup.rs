@@ -134,15 +134,16 @@ impl Broker {
             .look_at_root(|state| self.groups().access().is_stricter_than(state))
     }
 
-    /// The users who lose all access in the upgrade from release 0.6.0, which ignores permissions while no login is needed.
+    /// The users of these roles who lose all access to messages in the upgrade from release 0.6.0, which ignores permissions while
+    /// no login is needed.
     #[must_use]
-    pub fn users_without_permissions(&self) -> Vec<UserName> {
+    pub fn users_without_permissions(&self, roles: &[Role]) -> Vec<UserName> {
         if self.cluster_requires_logins() {
             return Vec::new();
         }
         self.groups().look_at_root(|state| {
             let users = state.users().iter().filter(|(name, _)| name.as_str() != GUEST);
-            let without = users.filter(|(_, user)| user.role == Role::User && user.permissions.is_empty());
+            let without = users.filter(|(_, user)| roles.contains(&user.role) && user.permissions.is_empty());
             without.map(|(name, _)| name.clone()).collect()
         })
     }
