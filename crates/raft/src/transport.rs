@@ -46,7 +46,7 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     fn is_certificate_expired(&self) -> bool {
         false
     }
-    /// Succeeds if the node at a `host:port` has a node certificate or this node's newest secret, or if this node asks for neither.
+    /// Succeeds if the node at a `host:port` has a node certificate or the same newest secret as this node, or if this node asks for neither.
     fn prove(&self, _address: &str) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }

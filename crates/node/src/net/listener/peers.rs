@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use super::Listener;
 use super::encryption::Encryption;
 use crate::common::warnings::Warnings;
-use crate::net::tls::{Certificate, ClusterSecrets, Port, Tls};
+use crate::net::tls::{Certificate, ClusterSecrets, Overlap, Port, Tls};
 
 /// Each other node opens a few. They come out of the node's reserve of file descriptors.
 const CONNECTIONS_MAX: usize = 256;
@@ -51,9 +51,9 @@ impl PeerTransport {
         }
     }
 
-    /// Tries the certificate, and then the newest `secrets_max` secrets. The outer error is that of TCP, and the inner one that of
+    /// Tries the certificate, and then the secrets. The outer error is that of TCP, and the inner one that of
     /// the first handshake.
-    async fn handshake(&self, address: &str, secrets_max: usize) -> io::Result<io::Result<Connection>> {
+    async fn handshake(&self, address: &str, overlap: Overlap) -> io::Result<io::Result<Connection>> {
         let mut refusal = None;
         if let Some((tls, _)) = &self.encryption.certificates {
             let tcp = Tcp.connect(address).await?;
@@ -69,13 +69,16 @@ impl PeerTransport {
                 .filter(|_| self.is_lenient)
                 .map_or_default(ClusterSecrets::retired_keys),
         );
-        for key in keys.into_iter().take(secrets_max) {
-            if let Ok(link) = key.connect(Tcp.connect(address).await?).await {
+        if overlap == Overlap::Newest {
+            keys.truncate(1);
+        }
+        for key in keys {
+            if let Ok(link) = key.connect(Tcp.connect(address).await?, overlap).await {
                 return Ok(Ok(link));
             }
         }
         let lacks_secret = "it does not have this node's cluster secret, unless it has just stopped; give each node the same \
-                            --cluster-secret-file";
+                            --cluster-secret-file, or stop this node if it has been removed from the cluster";
         Ok(Err(refusal.unwrap_or_else(|| io::Error::other(lacks_secret))))
     }
 
@@ -91,7 +94,7 @@ impl Transport for PeerTransport {
         }
         let (this, address) = (self.clone(), address.to_owned());
         Box::pin(async move {
-            let error = match this.handshake(&address, usize::MAX).await? {
+            let error = match this.handshake(&address, Overlap::Any).await? {
                 Ok(link) => return Ok(link),
                 Err(_) if this.is_lenient => return Tcp.connect(&address).await,
                 Err(error) => error,
@@ -129,7 +132,7 @@ impl Transport for PeerTransport {
         let (this, address) = (self.clone(), address.to_owned());
         Box::pin(async move {
             match this.encryption.secrets {
-                Some(_) => this.handshake(&address, 1).await?.map(drop),
+                Some(_) => this.handshake(&address, Overlap::Newest).await?.map(drop),
                 None => Ok(()),
             }
         })

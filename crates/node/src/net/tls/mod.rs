@@ -27,6 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use self::files::{Files, NodePaths, Paths};
 pub use self::restrictions::Restrictions;
 pub use self::secrets::ClusterSecrets;
+pub(crate) use self::secrets::Overlap;
 
 /// A reload that takes this long is reported as a refusal, until it ends.
 const RELOAD_WITHIN: Duration = Duration::from_secs(5);

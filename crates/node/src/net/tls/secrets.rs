@@ -35,6 +35,10 @@ use super::{Port, Tls};
 /// The ALPN name of a key begins with this.
 const PROTOCOL_PREFIX: &str = "quorate-peer/";
 
+/// A further ALPN name, with which the dialling node asks that its key is the other's newest too. Otherwise two nodes that have
+/// two secrets in opposite orders would each drop the one that the other keeps.
+const NEWEST_ONLY: &[u8] = b"quorate-newest";
+
 /// An Ed25519 private key in PKCS #8 is these bytes and its seed (RFC 8410 §7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
@@ -60,6 +64,14 @@ pub(crate) struct Key {
     token_digest: digest::Digest,
     client: Arc<ClientConfig>,
     server: Arc<ServerConfig>,
+}
+
+/// Which secret the two ends of a link must share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Overlap {
+    Any,
+    /// It is the newest of both.
+    Newest,
 }
 
 /// Accepts one public key.
@@ -138,10 +150,11 @@ impl ClusterSecrets {
         let name = hello
             .alpn()?
             .find(|name| name.starts_with(PROTOCOL_PREFIX.as_bytes()))?;
-        let key = self
-            .keys()
-            .into_iter()
-            .find(|key| key.server.alpn_protocols == [name]);
+        let mut keys = self.keys();
+        if hello.alpn()?.any(|name| name == NEWEST_ONLY) {
+            keys.truncate(1);
+        }
+        let key = keys.into_iter().find(|key| key.server.alpn_protocols == [name]);
         Some(key.ok_or_else(|| "it has another cluster secret".to_owned()))
     }
 
@@ -199,9 +212,16 @@ impl Key {
     }
 
     /// The dialling side of a handshake.
-    pub(crate) async fn connect(self: Arc<Self>, tcp: Connection) -> io::Result<Connection> {
+    pub(crate) async fn connect(
+        self: Arc<Self>,
+        tcp: Connection,
+        overlap: Overlap,
+    ) -> io::Result<Connection> {
+        let mut protocols = self.client.alpn_protocols.clone();
+        protocols.extend((overlap == Overlap::Newest).then(|| NEWEST_ONLY.to_vec()));
         let unused = ServerName::try_from("peer").expect("it is a valid name");
         let stream = TlsConnector::from(self.client.clone())
+            .with_alpn(protocols)
             .connect(unused, tcp)
             .await?;
         Ok(self.until_dropped(Connection::new(stream)))
@@ -329,7 +349,7 @@ mod tests {
             let handshake = LazyConfigAcceptor::new(Acceptor::default(), far).await.unwrap();
             listening.accept(handshake).await
         };
-        tokio::join!(dialling.connect(Connection::new(near)), accept)
+        tokio::join!(dialling.connect(Connection::new(near), Overlap::Any), accept)
     }
 
     /// A key's name crosses the network in plain text.
@@ -364,6 +384,23 @@ mod tests {
 
         secrets.drop_former();
         assert!(far.read_u8().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_former_secret_links_and_proves_nothing() {
+        let (newest, former) = (ClusterSecret::generate(), ClusterSecret::generate());
+        let secrets = ClusterSecrets::new(vec![newest.clone(), former.clone()], None);
+        for (secret, overlap, is_accepted) in [
+            (&newest, Overlap::Newest, true),
+            (&former, Overlap::Any, true),
+            (&former, Overlap::Newest, false),
+        ] {
+            let (near, far) = tokio::io::duplex(1 << 16);
+            tokio::spawn(Arc::new(Key::new(secret.clone())).connect(Connection::new(near), overlap));
+            let handshake = LazyConfigAcceptor::new(Acceptor::default(), far).await.unwrap();
+            let key = secrets.named_in(&handshake.client_hello()).unwrap();
+            assert_eq!(key.is_ok(), is_accepted);
+        }
     }
 
     /// Nodes of different releases must derive the same.
