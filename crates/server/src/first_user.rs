@@ -20,7 +20,7 @@ use tokio::task::JoinHandle;
 
 use crate::config::Config;
 use crate::exit::Fatal;
-use crate::transition::Start;
+use crate::transition::{Start, is_restore};
 use crate::{marker, output};
 
 /// Testcontainers waits for the first three words, which RabbitMQ logs.
@@ -72,9 +72,14 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker, start: Start<'_>) -
     if let Some(first_user) = &config.first_user {
         if is_first {
             operator.caught_up_once().await;
-            match start.may_repeat_older_setup(&operator) {
-                true => ASSUMED.clone_into(&mut marked),
-                false => first_user.apply_once(&operator).await?,
+            let is_first_admin = matches!(first_user, FirstUser::Admin(..))
+                && is_restore(config)
+                && !operator.has_administrator();
+            if is_first_admin || !start.may_repeat_older_setup(&operator) {
+                first_user.apply_once(&operator).await?;
+            } else {
+                first_user.warn_of_skip(&operator);
+                ASSUMED.clone_into(&mut marked);
             }
         }
         if marked != ASSUMED {
@@ -264,6 +269,15 @@ impl FirstUser {
             Self::Rabbitmq(user) => user
                 .as_ref()
                 .is_some_and(|user| user.name.as_str() != GUEST && Role::of_tags(&user.tags) == Role::Admin),
+        }
+    }
+
+    fn warn_of_skip(&self, operator: &Broker) {
+        if self.enables_auth() && !operator.cluster_requires_logins() {
+            tracing::warn!(
+                "the first user is not created, because it may have been deleted under release 0.6.0; \
+                 to require logins, run `quorate user add USER --role admin` and `quorate auth enable`"
+            );
         }
     }
 

@@ -189,7 +189,7 @@ fn record_older_release(broker: &Broker) {
     );
 }
 
-fn is_restore(config: &Config) -> bool {
+pub(crate) fn is_restore(config: &Config) -> bool {
     matches!(config.node.recovery, Some(Recovery::Restore(_)))
 }
 

@@ -456,6 +456,11 @@ impl Cluster {
             .insert((node, key.to_owned()), value.into());
     }
 
+    /// Gives a node an environment variable from its next start on.
+    pub fn set_env(&mut self, node: usize, key: &str, value: &str) {
+        self.builder.env.insert((node, key.into()), value.into());
+    }
+
     /// Waits until a node ends by itself and says how.
     ///
     /// # Errors

@@ -179,5 +179,24 @@ async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open()
     cluster.start_with(0, &["--restore", &backup]).await?;
     cluster.ready().await?;
     ensure!(!has_ops(&cluster.client().await?).await?);
+
+    // It has no administrator, so the first one is added.
+    cluster.kill(0).await?;
+    cluster.wipe(0)?;
+    cluster.set_setting(0, "initial-admin", "root");
+    cluster.set_env(0, "QUORATE_INITIAL_ADMIN_PASSWORD", "s3cret");
+    cluster.set_client(Client::builder().password("root", "s3cret"));
+    cluster.start_with(0, &["--restore", &backup]).await?;
+    cluster.ready().await?;
+    ensure!(
+        cluster
+            .client()
+            .await?
+            .describe_access()
+            .await?
+            .users
+            .iter()
+            .any(|user| user.name == "root")
+    );
     Ok(())
 }

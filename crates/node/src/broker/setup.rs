@@ -97,6 +97,14 @@ impl Broker {
             .look_at_root(|state| state.is_auth_enabled() || state.login_rule() == LoginRule::Required)
     }
 
+    /// Whether a user other than `guest` is an administrator, as this node knows it.
+    #[must_use]
+    pub fn has_administrator(&self) -> bool {
+        self.groups().look_at_root(|state| {
+            (state.users().iter()).any(|(name, user)| name.as_str() != GUEST && user.role == Role::Admin)
+        })
+    }
+
     /// Whether this node is starting for the first time after release 0.6.0, whose imports required no logins.
     #[must_use]
     pub fn keeps_logins_optional(&self) -> bool {
