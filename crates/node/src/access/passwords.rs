@@ -122,6 +122,6 @@ impl Passwords {
         if self.is_simulated {
             return Ok(work());
         }
-        crate::panics::spawn_blocking(work).await
+        crate::net::panics::spawn_blocking(work).await
     }
 }

@@ -70,7 +70,7 @@ impl Broker {
             let lock = self.services.import_locks.of(queue.id).lock_owned().await;
             check_room(self.groups(), request, queue, more).await?;
             // The task keeps the lock until the publish has ended, even if the caller disconnects.
-            let published = crate::panics::spawn(async move {
+            let published = crate::net::panics::spawn(async move {
                 let _lock = lock;
                 self.propose_with_contents(id, command, contents).await
             });

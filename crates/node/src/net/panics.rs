@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::task::{self, JoinHandle};
 
 use crate::common::error::BrokerError;
+use crate::common::task::Task;
 use crate::net::socket::{Control, Origin};
 
 /// The protocol of a panic before a gateway has the socket.
@@ -117,6 +118,11 @@ pub fn confine(location: &Location<'_>) -> Option<Closed> {
 /// Spawns a task in the current scope.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(inherit(task))
+}
+
+/// Spawns a task in the current scope, which ends with its owner.
+pub(crate) fn spawn_owned(task: impl Future<Output = ()> + Send + 'static) -> Task {
+    Task::spawn(inherit(task))
 }
 
 /// Gives the current scope to a future that will run as another task.

@@ -43,6 +43,7 @@ use crate::common::publication::{Encoder, Publish};
 use crate::common::task::Task;
 pub use crate::groups::Pending;
 use crate::groups::{Counter, is_unlimited};
+use crate::net::panics;
 use crate::requests::Requester;
 use crate::services::registry::Registration;
 pub use crate::services::registry::{
@@ -79,7 +80,7 @@ impl Connection {
             let (login, session) = (requester.login().clone(), Arc::default());
             let follow = || expiry::follow(login.clone(), Arc::downgrade(&session), entry.0.clone());
             Ok(Self {
-                _expiry: login.can_expire().then(|| Task::spawn_for_connection(follow())),
+                _expiry: login.can_expire().then(|| panics::spawn_owned(follow())),
                 entry,
                 broker,
                 requester,

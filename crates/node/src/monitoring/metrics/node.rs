@@ -42,7 +42,7 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
         families.count(metric::NODE_FINDING, &[("kind", finding.kind.name())], 1);
     }
     families.count(metric::DROPPED_LOG_LINES, &[], dropped_log_lines().0);
-    families.count(metric::CONNECTION_PANICS, &[], crate::panics::count());
+    families.count(metric::CONNECTION_PANICS, &[], crate::net::panics::count());
     for expiry in broker.sockets().certificate_expiries() {
         let labels = [("certificate", expiry.certificate.name())];
         families.number(metric::CERTIFICATE_EXPIRY, &labels, expiry.at.as_second() as f64);

@@ -9,7 +9,7 @@ use quorate_core::ids::{ConsumerId, QueueName, ShardId};
 use quorate_core::placement::Arrival;
 
 use super::{Consumer, Session, credit};
-use crate::common::task::Task;
+use crate::net::panics;
 
 /// How long the standbys of a single active consumer wait after a move, so that the active one stays so.
 const STANDBY_DELAY: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ impl Session {
         }
         // The pipeline keeps this first credit and the later ones in order.
         let mut changes = prefetch.subscribe();
-        let task = Task::spawn_for_connection(async move {
+        let task = panics::spawn_owned(async move {
             loop {
                 let credit = *changes.borrow_and_update();
                 if credit == credit::CANCELLED {

@@ -23,6 +23,7 @@ use crate::common::error::BrokerError;
 use crate::common::task::Task;
 use crate::groups::wire::{self, Frame, Usage};
 use crate::net::memory::Use;
+use crate::net::panics;
 use crate::requests::Requester;
 use crate::shard::outbox::Event;
 
@@ -66,7 +67,7 @@ impl Hosted {
     pub(super) fn start(shared: Arc<Shared>, shard: ShardId) -> Self {
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         Self {
-            task: Task::spawn_for_connection(stay_attached(shared.clone(), shard, sender)),
+            task: panics::spawn_owned(stay_attached(shared.clone(), shard, sender)),
             shard,
             shared,
             chunks,

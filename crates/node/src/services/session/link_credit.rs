@@ -30,6 +30,7 @@ use crate::common::error::BrokerError;
 use crate::common::task::Task;
 use crate::groups::Pending;
 use crate::groups::wire::Usage;
+use crate::net::panics;
 
 /// While something waits for a partition's deliveries in transit, its command is repeated this often, because their leases may
 /// have ended.
@@ -188,7 +189,7 @@ impl Session {
             }),
             changed: Notify::new(),
         });
-        let _task = Task::spawn_for_connection(link.clone().run());
+        let _task = panics::spawn_owned(link.clone().run());
         consumer.link_credit = Some(LinkCredit { link, _task });
     }
 }

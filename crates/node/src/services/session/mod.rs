@@ -61,6 +61,7 @@ use crate::common::task::Task;
 use crate::common::wait;
 use crate::groups::SHARD_WITHIN;
 use crate::net::growth::{Counted, Kind};
+use crate::net::panics;
 use crate::requests::Requester;
 pub use crate::shard::outbox::Event;
 
@@ -362,7 +363,7 @@ impl Session {
             }),
         };
         let shared = self.shared();
-        let task = Task::spawn_for_connection(async move {
+        let task = panics::spawn_owned(async move {
             if !delay.is_zero() {
                 tokio::time::sleep(delay).await;
             }

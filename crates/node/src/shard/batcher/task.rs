@@ -226,7 +226,7 @@ impl Task {
         }
         self.undecided
             .hand_over(number, leadership.epoch, *self.appended.borrow());
-        crate::panics::inject("propose", &entry);
+        crate::net::panics::inject("propose", &entry);
         let proposed = self.consensus.propose(entry, leadership.epoch);
         self.in_flight.push(Box::pin(async move {
             let mut proposed = proposed.await;
