@@ -229,9 +229,6 @@ await '"repair"' sample 'cluster status'
 sample 'cluster snapshot'
 sample 'cluster backup' backup
 sample 'definitions export' definitions.json
-sample 'definitions import' definitions.json
-# The file has users, so logins are required now.
-"$quorate" auth disable --api-token "$api_token" >/dev/null
 sample migrate --dry-run --from-amqp "$AMQP_ADDRESS"
 # One publish at a time, so that deliveries arrive before the last confirm ends the phase.
 output=$("$quorate" bench --endpoint "$QUORATE_ENDPOINT" --count 200 --publishers 1 --window 1 --json)
@@ -257,6 +254,9 @@ show 'event problem'
 
 # Removals
 sample 'connections close' "$connection"
+sample 'definitions import' definitions.json
+# The file has users, so logins are required now, and anonymous connections end.
+"$quorate" auth disable --api-token "$api_token" >/dev/null
 sample 'queue purge' full
 sample unbind tags --to-exchange events --header region=eu --present vat
 sample 'cron delete' leap
