@@ -201,7 +201,7 @@ pub(crate) fn report_text(report: &ImportReport) -> String {
         &rows,
     );
     if !report.notes.is_empty() {
-        text += "\nnot honoured:\n";
+        text += "\nnotes:\n";
         text.extend(
             report
                 .notes

@@ -3,6 +3,7 @@
 //! The cluster records the hashes of those that it has imported, so a node with a new disk does not import them again. A file in the
 //! data directory has the hash of the node's last start. A start with the same definitions waits for no leader.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 
@@ -11,6 +12,7 @@ use quorate_node::broker::SetupStep;
 use quorate_node::types::{Secret, VhostName};
 use quorate_rabbitmq::definitions::{Report, import};
 use serde::Deserialize;
+use serde_json::Value;
 use tracing::{error, info, warn};
 
 use crate::exit::Fatal;
@@ -19,12 +21,15 @@ use crate::transition::Start;
 use crate::{marker, text_file};
 
 const HASH_FILE: &str = "DEFINITIONS_IMPORTED";
+/// The hash of each file at the node's last start. It stands in for the cluster's record, which an older release has not left.
+const FILES_FILE: &str = "DEFINITION_FILES";
 /// The node has left their import out, because an older release has probably done it. The cluster does not record that.
 const ASSUMED_FILE: &str = "DEFINITIONS_ASSUMED";
-/// The cluster records the hashes of this many files of a directory. Later ones are imported at every change of the directory.
+/// The cluster records the hashes of this many files of a directory. Later ones count as changed at every change of the directory.
 const FILES_RECORDED_MAX: usize = 150;
+const USERS: &str = "users";
 /// The kinds of definitions that decide who may do what.
-const ACCESS_KINDS: [&str; 3] = ["users", "permissions", "topic_permissions"];
+const ACCESS_KINDS: [&str; 3] = [USERS, "permissions", "topic_permissions"];
 
 /// The files, in the order of their import.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +42,10 @@ pub(crate) struct Definitions {
     /// A skipped user or permission is an error at every start, because the former one would stay in force.
     pub(crate) needs_all_access: bool,
 }
+
+/// The kind and the user of each definition of access in the changed files so far.
+#[derive(Default)]
+struct ChangedAccess(BTreeSet<(&'static str, String)>);
 
 #[derive(Deserialize)]
 #[serde(expecting = "an object with RabbitMQ's definitions")]
@@ -84,6 +93,17 @@ impl Definitions {
         if self.files.is_empty() {
             return Ok(());
         }
+        self.import_if_changed(broker, data, is_strict, start).await?;
+        marker::store(data.join(FILES_FILE), self.hashes_of_files()).await
+    }
+
+    async fn import_if_changed(
+        &self,
+        broker: &Broker,
+        data: &Path,
+        is_strict: bool,
+        start: Start<'_>,
+    ) -> Result<(), Fatal> {
         let (hash, hash_file) = (hash_of(&self.files), data.join(HASH_FILE));
         // Discarded: without the file, the cluster's record decides.
         let previous = tokio::fs::read_to_string(&hash_file).await.ok();
@@ -117,9 +137,14 @@ impl Definitions {
             }
         };
         if imports {
-            self.import_files(broker, is_strict).await?;
-            let files = self.files.iter().take(FILES_RECORDED_MAX);
-            let hashes = Vec::from_iter(files.map(|file| hash_of(std::slice::from_ref(file)))).join(" ");
+            let known = match broker.setup_record(SetupStep::DefinitionFiles).pop() {
+                _ if self.is_always_imported => String::new(),
+                Some(known) => known,
+                // Discarded: without the file, all count as changed.
+                None => (tokio::fs::read_to_string(data.join(FILES_FILE)).await).unwrap_or_default(),
+            };
+            self.import_files(broker, &known, is_strict).await?;
+            let hashes = self.hashes_of_files();
             wait_if(true, record(broker, SetupStep::DefinitionFiles, hashes, true)).await;
             broker.catch_up_if_possible().await;
         }
@@ -133,22 +158,22 @@ impl Definitions {
         marker::store(hash_file, hash).await
     }
 
-    async fn import_files(&self, broker: &Broker, is_strict: bool) -> Result<(), Fatal> {
+    fn hashes_of_files(&self) -> String {
+        let files = self.files.iter().take(FILES_RECORDED_MAX);
+        Vec::from_iter(files.map(|file| hash_of(std::slice::from_ref(file)))).join(" ")
+    }
+
+    /// `known` has the hashes of the files that have not changed.
+    async fn import_files(&self, broker: &Broker, known: &str, is_strict: bool) -> Result<(), Fatal> {
         // A dry run of a later file would miss what the earlier ones define.
         if is_strict && let [(path, text)] = &self.files[..] {
             check_complete(path, &import_file(broker, path, &text.0, true).await?)?;
         }
-        // A change of one file must not bring back the users of another.
-        let last_files = broker
-            .setup_record(SetupStep::DefinitionFiles)
-            .pop()
-            .unwrap_or_default();
+        let mut changed = ChangedAccess::default();
         for file @ (path, text) in &self.files {
             let hash = hash_of(std::slice::from_ref(file));
-            if !self.is_always_imported && last_files.split(' ').any(|known| known == hash) {
-                continue;
-            }
-            let report = import_file(broker, path, &text.0, false).await?;
+            let text = changed.select(&text.0, !known.split(' ').any(|known| known == hash));
+            let report = import_file(broker, path, &text, false).await?;
             let lacks_access = (report.counts.iter())
                 .any(|counts| counts.skipped > 0 && ACCESS_KINDS.contains(&counts.kind));
             match check_complete(path, &report) {
@@ -163,6 +188,36 @@ impl Definitions {
             }
         }
         Ok(())
+    }
+}
+
+impl ChangedAccess {
+    /// What is imported of the next file. One that has not changed must not bring back a deleted user or a former password, but
+    /// it still overrides the changed files before it.
+    fn select(&mut self, text: &str, has_changed: bool) -> String {
+        let Ok(mut file) = serde_json::from_str::<Value>(text) else {
+            // The import names the mistake.
+            return text.to_owned();
+        };
+        for kind in ACCESS_KINDS {
+            let Some(entries) = file.get_mut(kind).and_then(Value::as_array_mut) else {
+                continue;
+            };
+            let user_of = |entry: &Value| entry[if kind == USERS { "name" } else { "user" }].to_string();
+            if has_changed {
+                self.0.extend(entries.iter().map(|entry| (kind, user_of(entry))));
+            } else {
+                entries.retain(|entry| {
+                    [kind, USERS]
+                        .iter()
+                        .any(|kind| self.0.contains(&(kind, user_of(entry))))
+                });
+            }
+        }
+        match has_changed {
+            true => text.to_owned(),
+            false => file.to_string(),
+        }
     }
 }
 
@@ -196,6 +251,24 @@ fn check_complete(path: &Path, report: &Report) -> Result<(), Fatal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unchanged_file_overrides_a_changed_one_and_brings_back_no_other_user() {
+        let mut changed = ChangedAccess::default();
+        changed.select(r#"{"users":[{"name":"app","password":"dev"}]}"#, true);
+        let later = |users: &[&str]| {
+            serde_json::json!({
+                "users": Vec::from_iter(users.iter().map(|name| serde_json::json!({ "name": name }))),
+                "permissions": Vec::from_iter(users.iter().map(|name| serde_json::json!({ "user": name }))),
+                "queues": [{ "name": "jobs" }],
+            })
+            .to_string()
+        };
+        assert_eq!(
+            changed.select(&later(&["app", "deleted"]), false),
+            later(&["app"])
+        );
+    }
 
     /// With another hash, every node would import its files again, and so bring back deleted users.
     #[test]
