@@ -4,7 +4,7 @@
 //! and on a topic exchange for its routing keys.
 
 use quorate_core::StateMachine;
-use quorate_core::access::Role;
+use quorate_core::access::{GUEST, LoginRule, Role};
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{ScheduleName, VhostName};
 use quorate_core::schedule::{Owner, Schedule, ScheduleChange};
@@ -31,7 +31,10 @@ impl Access {
         schedule: &Schedule,
         check: impl FnOnce(&Rights<'_>) -> Result<T, BrokerError>,
     ) -> Result<T, BrokerError> {
-        let caller = Caller::from(schedule);
+        let mut caller = Caller::from(schedule);
+        if caller.user.is_none() {
+            caller.user = self.root.consensus.with_state(|state| self.stand_in_owner(state));
+        }
         let rights = self.rights_of(&caller).map_err(|_| {
             let problem = match &schedule.owner {
                 Some(owner) => format!("the schedule's owner '{}' was deleted", owner.name),
@@ -42,6 +45,18 @@ impl Access {
             ))
         })?;
         check(&rights)
+    }
+
+    /// Whose rights keep a schedule of release 0.6.0 running that has no owner. None = those of anonymous callers.
+    fn stand_in_owner(&self, state: &StateMachine) -> Option<Principal> {
+        // That release stored no owner for `guest`, who is the default user of the RabbitMQ image.
+        if self.logins.follows_rabbitmq {
+            let (name, guest) = state.users().iter().find(|(name, _)| name.as_str() == GUEST)?;
+            return Some(Principal::new(name.clone(), guest.key));
+        }
+        // This node may yet exit because it would lock clients out, and a refused occurrence is not repeated.
+        let admits_anonymous = !state.is_auth_enabled() && state.login_rule() != LoginRule::Required;
+        (admits_anonymous && self.secrets.transition().is_running()).then(Principal::operator)
     }
 
     fn owner_of(&self, caller: &Caller) -> Option<Owner> {
