@@ -76,14 +76,14 @@ pub(crate) fn retired(data: &Path) -> Result<Vec<ClusterSecret>, Fatal> {
     read(&data.join(RETIRED_FILE))
 }
 
-/// Drops the former secrets once every member has the newest.
+/// Keeps the secret with which the node has caught up, and drops the former ones once every member has the newest.
 pub(crate) async fn drop_former(secrets: &ClusterSecrets, broker: &Broker, data: &Path) -> Result<(), Fatal> {
     let all = secrets.all();
-    if all.len() < 2 {
-        return Ok(());
-    }
     // It may not know all members yet.
     broker.caught_up_once().await;
+    if all.len() < 2 {
+        return keep(&all, data).await;
+    }
     let mut logged = Vec::new();
     loop {
         let unproven = broker.unproven_members().await;

@@ -152,7 +152,10 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     }
     let broker = node.broker();
     let start = transition::record_start(&config, &broker).await?;
-    cluster_secret::keep(&config.secrets.all(), config.data()).await?;
+    // Members on loopback may have no secret. One that was kept by mistake would shut this node out for good.
+    if !config.node.peer_listen.ip().to_canonical().is_loopback() || config.secrets.all().len() > 1 {
+        cluster_secret::keep(&config.secrets.all(), config.data()).await?;
+    }
     let ready = Ready {
         pid: std::process::id(),
         client,
