@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use quorate_node::Reason;
-use quorate_node::types::{Permissions, QueueType, QueueView, VhostInfo, VhostName};
+use quorate_node::types::{QueueType, QueueView, VhostInfo, VhostName};
 use quorate_rabbitmq::arguments::default_queue_type;
 use serde_json::{Value, json};
 
@@ -51,26 +51,12 @@ pub(super) async fn put(call: &Call) -> Answer {
         default_queue_type: default_queue_type(queue_type.unwrap_or_default())?.or(known.default_queue_type),
         is_protected: known.is_protected,
     };
-    let (_, is_new) = call.broker.declare_vhost(None, vhost.clone()).await?;
-    let mut created = Vec::from_iter(is_new.then(|| format!("the vhost {vhost}")));
-    // RabbitMQ gives the creator all permissions, and tools expect to find them.
-    if let Some(user) = call
+    // Tools expect to find the creator's permissions.
+    let (_, is_new) = call
         .broker
-        .user()
-        .filter(|_| is_new && call.broker.identity().is_some_and(|it| it.is_stored))
-    {
-        let [configure, write, read] = [".*"; 3].map(str::to_owned);
-        let all = Some(Permissions {
-            configure,
-            write,
-            read,
-        });
-        call.broker
-            .set_permissions(None, user.clone(), vhost.clone(), all)
-            .await
-            .map_err(|error| Problem::from(error).after("created", &created))?;
-        created.push(format!("the permissions of {user}"));
-    }
+        .declare_vhost_granting(None, vhost.clone(), true)
+        .await?;
+    let created = Vec::from_iter(is_new.then(|| format!("the vhost {vhost}")));
     if info != known {
         call.broker
             .set_vhost_info(None, vhost, info)

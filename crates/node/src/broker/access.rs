@@ -36,9 +36,31 @@ pub struct AccessView {
 impl Broker {
     /// Declares a vhost. Returns true if it was created.
     pub async fn declare_vhost(&self, id: Option<RequestId>, name: VhostName) -> Answered<bool> {
+        let needs_permissions = self.groups().access().logins.follows_rabbitmq;
+        self.declare_vhost_granting(id, name, needs_permissions).await
+    }
+
+    /// With `grants`, a stored user gets all permissions in a vhost that it creates, as in RabbitMQ.
+    pub async fn declare_vhost_granting(
+        &self,
+        id: Option<RequestId>,
+        name: VhostName,
+        grants: bool,
+    ) -> Answered<bool> {
         let change = format!("add vhost {name}");
-        self.audited(&change, self.created(id, Command::DeclareVhost { name }))
-            .await
+        let declare = self.created(id, Command::DeclareVhost { name: name.clone() });
+        let (position, is_new) = self.audited(&change, declare).await?;
+        let is_granted = grants && is_new && self.identity().is_some_and(|user| user.is_stored);
+        if let Some(user) = self.user().filter(|_| is_granted) {
+            let [configure, write, read] = [".*"; 3].map(str::to_owned);
+            let all = Permissions {
+                configure,
+                write,
+                read,
+            };
+            Box::pin(self.set_permissions(None, user.clone(), name, Some(all))).await?;
+        }
+        Ok((position, is_new))
     }
 
     /// Deletes a vhost with its queues and exchanges. Returns the number of messages deleted.

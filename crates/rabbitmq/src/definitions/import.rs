@@ -53,6 +53,8 @@ pub struct Counts {
 
 struct Import<'a> {
     broker: &'a Broker,
+    /// It creates the vhosts, and so may get permissions in them.
+    caller: &'a Broker,
     is_dry_run: bool,
     planner: Planner,
     report: Report,
@@ -86,7 +88,7 @@ async fn run(
     is_dry_run: bool,
 ) -> Result<Report, BrokerError> {
     broker.require_role(Role::Admin)?;
-    let broker = &broker.for_import();
+    let (caller, broker) = (broker, &broker.for_import());
     // The parser runs to its end also if the client disconnects.
     let decoding = Decoding::file(json.as_bytes(), usize::MAX)?;
     let parsing = broker.account().charge_decoded(decoding);
@@ -106,6 +108,7 @@ async fn run(
     };
     let mut import = Import {
         broker,
+        caller,
         is_dry_run,
         planner,
         report: Report::default(),
@@ -412,12 +415,12 @@ impl Import<'_> {
     }
 
     fn apply(&self, change: Change) -> impl Future<Output = Result<(), BrokerError>> + Send + use<> {
-        let (broker, is_dry_run) = (self.broker.clone(), self.is_dry_run);
+        let (broker, caller, is_dry_run) = (self.broker.clone(), self.caller.clone(), self.is_dry_run);
         Box::pin(async move {
             match change {
                 _ if is_dry_run => Ok(()),
                 Change::Vhost(name, info) => {
-                    broker.declare_vhost(None, name.clone()).await?;
+                    caller.declare_vhost(None, name.clone()).await?;
                     let is_descriptive = matches!(info.default_queue_type, None | Some(QueueType::Classic));
                     match broker.set_vhost_info(None, name, info).await {
                         Err(BrokerError::UpgradePending(_)) if is_descriptive => Ok(()),

@@ -240,6 +240,11 @@ impl Term {
         match self {
             Self::Word(text) | Self::Text(text) => Some(text.clone()),
             Self::Tuple(items) if items.len() == 4 => joined(items, "."),
+            Self::Tuple(items) if items.len() == 8 => {
+                let segments = items.iter().map(|item| item.as_text()?.parse().ok());
+                let segments: [u16; 8] = segments.collect::<Option<Vec<_>>>()?.try_into().ok()?;
+                Some(std::net::Ipv6Addr::from(segments).to_string())
+            }
             Self::Tuple(items) if items.len() == 2 && self.as_pair().is_none() => joined(items, ":"),
             Self::Tuple(_) | Self::List(_) => None,
         }

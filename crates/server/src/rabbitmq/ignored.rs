@@ -24,7 +24,12 @@ const OTHER_VOLUME: &str =
 const NO_REVOCATION: &str = "client certificates are checked against the CA only";
 
 /// The keys that pass options to a listener's socket.
-const SOCKET_OPTIONS: [&str; 3] = ["tcp_listen_options", "management.tcp", "prometheus.tcp"];
+const SOCKET_OPTIONS: [&str; 4] = [
+    "tcp_listen_options",
+    "management.listener",
+    "management.tcp",
+    "prometheus.tcp",
+];
 /// A listener with TLS takes its keys, so one that is left belongs to a listener that was not recognised.
 const TLS_OPTIONS: [&str; 4] = [
     "management.ssl",
@@ -135,19 +140,19 @@ fn access_opened_without(key: &Key, is_on: bool) -> Option<&'static str> {
         "management.disable_basic_auth" => "the management API accepts passwords",
         "management.require_auth_for_api_reference" => "/openapi.json needs no login",
         _ if key.is_under("management.restrictions") => "an administrator can change everything",
+        _ if matches!(
+            last,
+            "connection_max" | "ranch_connection_max" | "max_connections"
+        ) =>
+        {
+            return (key.value == "0").then_some("clients could connect");
+        }
         _ if TLS_OPTIONS.iter().any(|prefix| key.is_under(prefix)) || name.contains(".ssl_opts") => {
             "that listener would have no TLS; give it management.ssl.port or prometheus.ssl.port, and a certfile"
         }
         "proxy_protocol" => "set QUORATE_PROXY_PROTOCOL_FROM to the addresses of the proxies instead",
         _ if key.is_under("trust_store") || last == "crl_check" || name.contains(".verify_fun") => {
             NO_REVOCATION
-        }
-        _ if matches!(
-            last,
-            "connection_max" | "ranch_connection_max" | "max_connections"
-        ) && key.value == "0" =>
-        {
-            "clients could connect"
         }
         _ if SOCKET_OPTIONS.iter().any(|prefix| key.is_under(prefix))
             && name

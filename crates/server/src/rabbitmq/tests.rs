@@ -493,10 +493,18 @@ fn a_restriction_that_is_not_honoured_refuses_every_start() {
         "http_dispatch.auth_backends.1 = internal",
         "credential_validator.validation_backend = rabbit_credential_validator_accept_everything",
         "default_limits.vhosts.1.max_connections = 10",
+        "management.ssl.port = 1\nmanagement.ssl.certfile = c\nmanagement.ssl.max_connections = 10",
         &format!("{tls}\nssl_options.honor_cipher_order = true\nssl_options.crl_check = false"),
     ] {
         conf(text).unwrap();
     }
+}
+
+#[test]
+fn an_ipv6_address_may_be_a_tuple() {
+    let (_, translated) = conf("[{rabbit, [{tcp_listeners, [{{0,0,0,0,0,0,0,1}, 1}]}]}].").unwrap();
+    let addresses = Vec::from_iter(translated.endpoints.iter().map(|it| (it.ip, it.port)));
+    assert_eq!(addresses, [(Some(std::net::Ipv6Addr::LOCALHOST.into()), 1)]);
 }
 
 #[test]
@@ -505,6 +513,9 @@ fn a_source_that_is_not_read_cannot_hide_a_restriction() {
         "NODE_IP_ADDRESS=$(hostname -i)",
         "CONFIG_FILE=$HOME/strict.conf",
         ". /etc/more",
+        "export NODENAME=rabbit NODE_IP_ADDRESS=127.0.0.1",
+        "NODENAME=\"a\" NODE_IP_ADDRESS=\"127.0.0.1\"",
+        "SERVER_ADDITIONAL_ERL_ARGS=\"+A 4 \\\n-rabbit loopback_users []\"",
     ] {
         let problem = Setup::new(&[("rabbitmq-env.conf", line)])
             .translate(&[], &[])

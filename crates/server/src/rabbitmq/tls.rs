@@ -136,7 +136,9 @@ impl Translation<'_> {
     fn refuse_other_options(&mut self, prefix: &str) {
         let is_harmless = |key: &Key| {
             let is_under = |name| key.is_under(&format!("{prefix}.{name}"));
-            HARMLESS.into_iter().any(is_under) || (is_under("crl_check") && key.as_bool() == Some(false))
+            HARMLESS.into_iter().any(is_under)
+                || (is_under("max_connections") && key.value != "0")
+                || (is_under("crl_check") && key.as_bool() == Some(false))
         };
         let others = self
             .keys

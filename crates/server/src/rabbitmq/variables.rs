@@ -51,7 +51,7 @@ impl Variables {
         for (line, number) in text_file::read(&path)?.lines().zip(1..) {
             let line = line.split(" #").next().unwrap_or_default().trim();
             let assignment = line.strip_prefix("export ").unwrap_or(line).split_once('=');
-            match assignment.filter(|(name, value)| !name.contains(' ') && !value.contains(['$', '`'])) {
+            match assignment.filter(|(name, value)| !name.contains(' ') && is_plain(value)) {
                 _ if line.is_empty() || line.starts_with('#') => {}
                 Some((name, value)) => {
                     let name = format!("{PREFIX}{}", name.trim_start_matches(PREFIX));
@@ -157,6 +157,16 @@ fn may_restrict_access(line: &str) -> bool {
         || line.starts_with("source ")
         || has_arguments
         || names.iter().any(|name| line.contains(name))
+}
+
+/// Whether a shell reads it as one word, without an expansion, that ends on this line.
+fn is_plain(value: &str) -> bool {
+    let inner = unquoted(value);
+    let ends_word = |c: char| match inner.len() < value.len() {
+        true => value.starts_with(c),
+        false => c.is_whitespace() || ";&|'\"\\".contains(c),
+    };
+    !inner.contains(['$', '`']) && !inner.replace("\\\"", "").contains(ends_word)
 }
 
 /// Without a pair of quotes around it.

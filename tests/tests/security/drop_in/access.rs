@@ -152,7 +152,11 @@ async fn an_administrator_is_bound_by_its_permissions() -> Result<()> {
             "{request}"
         );
     }
-    let file = json!({ "queues": [{ "name": "orders", "vhost": "other", "durable": true }] }).to_string();
+    let file = json!({
+        "vhosts": [{ "name": "imported" }],
+        "queues": [{ "name": "orders", "vhost": "other", "durable": true }],
+    })
+    .to_string();
     let login = STANDARD.encode("guest:guest");
     let import = format!(
         "POST /api/definitions HTTP/1.0\r\nAuthorization: Basic {login}\r\nContent-Length: {}\r\n\r\n{file}",
@@ -160,6 +164,12 @@ async fn an_administrator_is_bound_by_its_permissions() -> Result<()> {
     );
     let imported = answer(connect(web).await?, import.as_bytes()).await;
     assert!(imported.contains("204 No Content"), "{imported}");
+
+    node.tool(0, "rabbitmqadmin declare vhost name=declared")?;
+    for vhost in ["imported", "declared"] {
+        let request = format!("PUT /api/queues/{vhost}/orders");
+        assert_eq!(status(web, &request, "guest:guest", "").await?, 201, "{request}");
+    }
     Ok(())
 }
 

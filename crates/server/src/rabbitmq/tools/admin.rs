@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Parser;
+use serde_json::Value;
 
 use super::control::{Api, Fields};
 use super::{Failure, Result, ctl, read_definitions, unsupported};
@@ -19,11 +20,12 @@ struct Arguments {
     /// The node is the one on this machine
     #[arg(short = 'H', long, value_parser = ["localhost", "127.0.0.1"])]
     host: Option<String>,
-    /// Ignored, as are the user and the password
+    /// Ignored, as is the password
     #[arg(short = 'P', long)]
     port: Option<u16>,
-    #[arg(short, long, alias = "user")]
-    username: Option<String>,
+    /// It gets all permissions in a new vhost
+    #[arg(short, long, alias = "user", default_value = "guest")]
+    username: String,
     #[arg(short, long, allow_hyphen_values = true)]
     password: Option<String>,
     #[arg(short, long)]
@@ -33,13 +35,44 @@ struct Arguments {
 pub(super) fn run(line: &[String]) -> Result {
     let arguments: Arguments = super::parse(line)?;
     match Vec::from_iter(arguments.words.iter().map(String::as_str))[..] {
-        ["import", path] => Api::new(TIMEOUT)?
-            .send("POST", "definitions", &read_definitions(path)?)
-            .map(drop),
+        ["import", path] => {
+            let definitions = read_definitions(path)?;
+            granting_new_vhosts(&arguments.username, |api| {
+                api.send("POST", "definitions", &definitions).map(drop)
+            })
+        }
         ["export", path] => ctl::export(&Api::new(TIMEOUT)?, path),
+        ["declare", "vhost", ref pairs @ ..] => {
+            granting_new_vhosts(&arguments.username, |_| declare("vhost", pairs, &arguments.vhost))
+        }
         ["declare", kind, ref pairs @ ..] => declare(kind, pairs, &arguments.vhost),
         ref words => Err(unsupported(&words[..words.len().min(2)].join(" "))),
     }
+}
+
+/// RabbitMQ's tool logs in, and its user gets all permissions in the vhosts that it creates. This one acts as the operator.
+fn granting_new_vhosts(user: &str, change: impl FnOnce(&Api) -> Result) -> Result {
+    let api = Api::new(TIMEOUT)?;
+    let vhosts = || -> Result<Vec<Value>> {
+        let listed = api.send("GET", "vhosts", &Fields::new())?;
+        Ok(listed
+            .as_array()
+            .into_iter()
+            .flatten()
+            .map(|vhost| vhost["name"].clone())
+            .collect())
+    };
+    let before = vhosts()?;
+    change(&api)?;
+    for vhost in vhosts()?.into_iter().filter(|vhost| !before.contains(vhost)) {
+        let mut fields = Fields::from_iter([("vhost".to_owned(), vhost), ("user".to_owned(), user.into())]);
+        let path = "permissions/:vhost/:user";
+        if api.find("users/:user", &fields)?.is_some() && api.find(path, &fields)?.is_none() {
+            fields.extend(["configure", "write", "read"].map(|action| (action.to_owned(), ".*".into())));
+            api.send("PUT", path, &fields)?;
+        }
+    }
+    Ok(())
 }
 
 fn declare(kind: &str, pairs: &[&str], vhost: &str) -> Result {
