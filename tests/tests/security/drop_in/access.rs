@@ -76,11 +76,11 @@ async fn anonymous_login(port: u16) -> Result<(bool, bool)> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_port_needs_a_login_and_the_web_port_a_tag() -> Result<()> {
     let (mut node, web) = (DropIn::new()?, free_port()?);
-    assert!(
-        node.start(&format!("management.tcp.port = {web}")).await?,
-        "{}",
-        node.log()?
+    let conf = format!(
+        "management.tcp.port = {web}\nprometheus.tcp.port = {}",
+        free_port()?
     );
+    assert!(node.start(&conf).await?, "{}", node.log()?);
     let anonymous = node.client(Client::builder())?;
     assert_eq!(reason(anonymous.describe_access().await)?, Reason::LoginRefused);
     assert_eq!(status(node.ports.http, "GET /metrics", "", "").await?, 401);
