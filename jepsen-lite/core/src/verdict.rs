@@ -60,7 +60,7 @@ pub struct Witness {
 /// What a checker found about one invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// `I1` to `I55`.
+    /// `I1` to `I56`.
     pub invariant: String,
     /// Its name, as in `INVARIANTS.md`.
     pub name: String,

@@ -478,6 +478,12 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[PROPERTIES],
     },
     Mutant {
+        name: "reset-forgets-owner",
+        does: "stores a reader's name without its owner when its offset is reset",
+        breaks: &["I56"],
+        hunts: &[MIXED],
+    },
+    Mutant {
         name: "link-credit-returned",
         does: "gives a link's credit back when its delivery is settled",
         breaks: &["I55"],

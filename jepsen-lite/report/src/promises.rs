@@ -53,7 +53,7 @@ impl Standing {
 /// A promise with its checks, the gravest first.
 #[derive(Debug)]
 pub(crate) struct Promise<'a> {
-    /// `I1` to `I55`.
+    /// `I1` to `I56`.
     pub(crate) invariant: &'a str,
     /// The gravest of its checks.
     pub(crate) standing: Standing,

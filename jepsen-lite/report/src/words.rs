@@ -72,6 +72,7 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
             "A stored offset never passes an unacked message, and only the last reader of a name stores one."
         }
         "I55" => "An AMQP 1.0 link gets the ready messages that its credit allows, and no more.",
+        "I56" => "The name of a stream's reader serves only the user who first used it.",
         _ => return None,
     })
 }

@@ -167,6 +167,11 @@ impl Access {
         lazy(self.builder(timeout).attempt_timeout(attempt))
     }
 
+    /// A client that logs in with an API token.
+    pub(crate) fn client_with_token(&self, timeout: Duration, token: &str) -> Client {
+        lazy(self.builder(timeout).api_token(token))
+    }
+
     /// A client that keeps a silent connection for twice the request timeout.
     pub(crate) fn long_keepalive_client(&self, timeout: Duration) -> Client {
         lazy(self.builder(timeout).keepalive(timeout, timeout))

@@ -188,6 +188,7 @@ impl StateMachine {
         };
         let unchanged = known.filter(|reader| reader.offset == offset);
         let owner = match known {
+            _ if change.overrides_offset() && mutant!("reset-forgets-owner") => None,
             Some(reader) if reader.owner.is_some() || change.overrides_offset() => reader.owner.clone(),
             _ => caller.user.clone().map(Arc::new),
         };

@@ -196,6 +196,12 @@ impl Machines {
             let file = audit.join(format!("node-{node}.jsonl"));
             builder = builder
                 .env_of(node, "LD_PRELOAD", &preload)
+                // A variable, because an older release refuses an unknown flag.
+                .env_of(
+                    node,
+                    "QUORATE_CLUSTER_SECRET",
+                    "the-public-secret-of-the-fault-tests",
+                )
                 .env_of(node, FILE_VARIABLE, clock.path())
                 .setting_of(node, "peer-dial", dial.join(","))
                 .setting_of(node, "advertise-client", network.address(End::Clients, node))

@@ -109,6 +109,8 @@ features! {
     NamedReaders "named_readers",
     /// Workers and a publisher of AMQP 1.0.
     LinkCredit "link_credit",
+    /// Two users who race for the names of readers.
+    ReaderOwners "reader_owners",
 }
 
 impl Feature {

@@ -27,6 +27,7 @@ mod named_reader;
 mod operator;
 mod plan;
 mod publisher;
+mod reader_owners;
 mod replacer;
 mod topology;
 mod worker;
@@ -72,6 +73,7 @@ const SLOW_READER: &str = "slow reader";
 const REPLACER: &str = "replacer";
 const VERSION_WORKER: &str = "version worker";
 const NAMED_READER: &str = "named reader";
+const READING_USER: &str = "reading user";
 const AMQP1_PUBLISHER: &str = "AMQP 1.0 publisher";
 const AMQP1_WORKER: &str = "AMQP 1.0 worker";
 const BINDER: &str = "binder";
@@ -127,6 +129,7 @@ struct Shared {
     link_violations: Vec<String>,
     versions: replacer::Versions,
     acks: named_reader::Acks,
+    owners: reader_owners::Owners,
 }
 
 impl Mixed {
@@ -196,6 +199,7 @@ impl Workload for Mixed {
         Box::pin(async move {
             self.declare_plan(caretaker).await?;
             self.declare_replacing_queue(caretaker).await?;
+            self.add_reading_users(caretaker).await?;
             self.shared().recorder = Some(caretaker.recorder().clone());
             Ok(())
         })
@@ -238,6 +242,11 @@ impl Workload for Mixed {
             ),
             (AMQP1_PUBLISHER, Side::Publisher, one_with(Feature::LinkCredit)),
             (AMQP1_WORKER, Side::Worker, 2 * one_with(Feature::LinkCredit)),
+            (
+                READING_USER,
+                Side::Publisher,
+                2 * u32::from(self.has_reader_owners()),
+            ),
         ];
         let posts = roles.into_iter().flat_map(|(role, side, count)| {
             (0..count).map(move |place| Post {
@@ -263,6 +272,7 @@ impl Workload for Mixed {
             REPLACER => Box::pin(this.keep_replacing(me)),
             VERSION_WORKER => Box::pin(this.keep_leasing_versions(me)),
             NAMED_READER => Box::pin(this.keep_reading_by_name(me)),
+            READING_USER => Box::pin(this.keep_taking_names(me)),
             BINDER => Box::pin(this.keep_binding(me)),
             MOVER => Box::pin(this.keep_moving(me)),
             OPERATOR => Box::pin(this.keep_operating(me)),
@@ -302,6 +312,14 @@ impl Workload for Mixed {
                 findings.push(Finding::of_one(
                     "I55",
                     "links get what their credit allows",
+                    violations,
+                ));
+            }
+            if self.has_reader_owners() {
+                let violations = self.names_of_several_users();
+                findings.push(Finding::of_one(
+                    "I56",
+                    "a reader's name serves one user",
                     violations,
                 ));
             }

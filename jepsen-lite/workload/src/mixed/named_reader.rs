@@ -151,7 +151,8 @@ impl Mixed {
 
     async fn note_stored_offset(&self, client: &Client) -> Result<()> {
         let readers = client.stream_info(STREAM).await?.named_readers;
-        let seen = readers.iter().map(|reader| (Instant::now(), reader.offset));
+        let own = readers.iter().filter(|reader| reader.name == NAME);
+        let seen = own.map(|reader| (Instant::now(), reader.offset));
         self.shared().acks.stored.extend(seen);
         Ok(())
     }
