@@ -289,6 +289,7 @@ impl Membership {
                 .await?;
         }
 
+        self.admit_secret(address).await?;
         let no_upgrade = self.admit_version(address, &hello).await?;
         if !known.contains_key(&id) {
             let member = Member {

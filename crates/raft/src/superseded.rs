@@ -137,8 +137,10 @@ impl Membership {
         .await;
     }
 
-    /// While this node leads, or has retired secrets, calls the addresses of superseded clusters that no member has now, and the learners, which may be
-    /// survivors that do not know this node. They may have been down while this cluster got its secret, so the calls are `lenient`.
+    /// Calls the nodes that may still run a superseded cluster, while this node leads or has retired secrets.
+    ///
+    /// These are the addresses of such clusters that no member has now, and the learners, which may be survivors that do not know
+    /// this node. They may have been down while this cluster got its secret, so the calls are `lenient`.
     pub(crate) async fn tell_superseded(self, lenient: Option<Pool>) {
         let pool = lenient.as_ref().unwrap_or(&self.pool);
         loop {

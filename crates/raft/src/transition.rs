@@ -12,9 +12,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use quorate_core::MachineVersion;
+use quorate_core::ids::ShardId;
 use quorate_proto::internal as wire;
 
 use crate::bootstrap;
+use crate::error::MembershipError;
 use crate::membership::Membership;
 use crate::network::pool::Pool;
 use crate::state_machine::members;
@@ -151,8 +153,39 @@ impl Membership {
             let address = self.pool.dial(Some(id), &member.peer_address);
             let answer = self.pool.link(Some(id), &member.peer_address).answer;
             let proof = answer.wait(Duration::ZERO, self.pool.transport().prove(&address));
-            (!matches!(proof.await, Ok(Ok(())))).then_some(member.name)
+            let is_proven =
+                matches!(proof.await, Ok(Ok(()))) && self.has_newest_secret(id, &member.peer_address).await;
+            (!is_proven).then_some(member.name)
         });
         join_all(asked).await.into_iter().flatten().collect()
+    }
+
+    /// Refuses a node that has only the new secret while a running member has only the former, because the two could not connect.
+    pub(crate) async fn admit_secret(&self, address: &str) -> Result<(), MembershipError> {
+        let dialled = self.pool.dial(None, address);
+        if self.identity.shard != ShardId::ROOT || !self.pool.transport().lacks_former_secret(&dialled).await
+        {
+            return Ok(());
+        }
+        let unproven = self.unproven().await;
+        let peers = self.survey().await.peers;
+        let mut running = peers.iter().filter(|peer| peer.hello.is_some());
+        match running.find(|peer| unproven.contains(&peer.member.name)) {
+            None => Ok(()),
+            Some(behind) => Err(MembershipError::Refused(format!(
+                "the node at {address} lacks the former cluster secret, and node {} the new one; restart that member with the new \
+                 secret, or start the new node with the former one first",
+                behind.label()
+            ))),
+        }
+    }
+
+    /// Asks a member only while a node with certificates changes its secret.
+    async fn has_newest_secret(&self, id: u64, address: &str) -> bool {
+        let [newest, _, ..] = &self.pool.transport().secret_names()[..] else {
+            return true;
+        };
+        let hello = bootstrap::hello(&self.pool, &self.identity, Some(id), address).await;
+        hello.is_ok_and(|hello| hello.secret_name == *newest)
     }
 }

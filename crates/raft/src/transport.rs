@@ -50,6 +50,15 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     fn prove(&self, _address: &str) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(std::future::ready(Ok(())))
     }
+    /// Whether this node's links still use former secrets, and the node at a `host:port` has none of those.
+    fn lacks_former_secret(&self, _address: &str) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(false))
+    }
+    /// The names of this node's secrets, the newest first, if it has certificates. Nodes then compare the names, because a
+    /// [proof](Self::prove) shows no secret.
+    fn secret_names(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// A transport that also dials nodes which lack this node's secret. It is only for `Hello`, and its answers prove nothing. None if
     /// this one asks for no secret.
     fn lenient(&self) -> Option<Arc<dyn Transport>> {

@@ -122,10 +122,7 @@ fn read(path: &Path) -> Result<Vec<ClusterSecret>, Fatal> {
 
 async fn write(secrets: &[ClusterSecret], path: PathBuf) -> Result<(), Fatal> {
     let lines = String::from_iter(secrets.iter().map(|secret| format!("{}\n", secret.expose())));
-    let is_unchanged = tokio::fs::read_to_string(&path)
-        .await
-        .is_ok_and(|kept| kept == lines);
-    match lines.is_empty() || is_unchanged {
+    match lines.is_empty() {
         true => Ok(()),
         false => marker::store(path, lines).await,
     }

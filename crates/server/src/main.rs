@@ -152,8 +152,10 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     }
     let broker = node.broker();
     let start = transition::record_start(&config, &broker).await?;
-    // Members on loopback may have no secret. One that was kept by mistake would shut this node out for good.
-    if !config.node.peer_listen.ip().to_canonical().is_loopback() || config.secrets.all().len() > 1 {
+    // A mistaken secret would stay valid as a former one, so it is kept only once a cluster has accepted it. Members on loopback may have none.
+    let is_member = config.node.is_standalone || broker.status().cluster_id.is_some();
+    let needs_secret = !config.node.peer_listen.ip().to_canonical().is_loopback();
+    if (is_member && needs_secret) || config.secrets.all().len() > 1 {
         cluster_secret::keep(&config.secrets.all(), config.data()).await?;
     }
     let ready = Ready {

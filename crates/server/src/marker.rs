@@ -14,8 +14,11 @@ pub(crate) async fn store(path: PathBuf, content: String) -> Result<(), Fatal> {
     written.map_err(|error| Fatal::new(Exit::Node, error.to_string()))?
 }
 
-/// Replaces a file durably and whole. Only its owner can read it.
+/// Replaces a file durably and whole, unless it has that content. Only its owner can read it.
 pub(crate) fn write(path: &Path, content: &str) -> Result<(), Fatal> {
+    if fs::read_to_string(path).is_ok_and(|stored| stored == content) {
+        return Ok(());
+    }
     let new = path.with_extension("new");
     let written = private::create_file(&new).and_then(|mut file| {
         file.write_all(content.as_bytes())?;

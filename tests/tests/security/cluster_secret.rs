@@ -13,6 +13,7 @@ use quorate_tls::ClusterSecret;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
+use super::tls::Files;
 use super::{log, logged, reason};
 use crate::amqp::PATIENCE;
 
@@ -357,4 +358,89 @@ async fn a_recovered_cluster_stops_the_lost_nodes_that_have_a_former_secret() ->
     }
     ensure!(cluster.node_dir(1).join("SUPERSEDED").exists());
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_start_with_a_secret_does_not_shut_a_node_out_of_a_cluster_without_one() -> Result<()> {
+    let secrets = Secrets::new()?;
+    secrets.give(0, &secrets.first)?;
+    let mut cluster = Cluster::start(3).await?;
+    let file = secrets.file(0).display().to_string();
+    cluster.kill(0).await?;
+    cluster.start_with(0, &["--cluster-secret-file", &file]).await?;
+    logged(&cluster, 0, "does not have this node's cluster secret").await?;
+
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+    faults::lead(&cluster, &cluster.client().await?, 0).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mistaken_secret_of_a_new_node_does_not_become_a_former_one() -> Result<()> {
+    let secrets = Secrets::new()?;
+    let mut cluster = secrets
+        .on_a_network(3)?
+        .client(operator(&secrets.first))
+        .start()
+        .await?;
+    cluster.kill_together(&[0, 1, 2]).await?;
+    cluster.wipe(0)?;
+    for secret in [&ClusterSecret::generate(), &secrets.first] {
+        secrets.give(0, secret)?;
+        cluster.restart(0).await?;
+    }
+    let pending = cluster.wait_until_ok("its findings", async || pending_secret(&cluster, 0).await);
+    assert_eq!(pending.await?, None);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_certificates_keeps_the_former_secret_until_every_member_has_the_new_one() -> Result<()> {
+    let (secrets, files, new) = (Secrets::new()?, Files::new()?, ClusterSecret::generate());
+    let mut builder = files.cluster(3);
+    for node in 0..3 {
+        secrets.give(node, &secrets.first)?;
+        builder = builder.env_of(node, "QUORATE_CLUSTER_SECRET_FILE", secrets.file(node));
+    }
+    let mut cluster = builder.start().await?;
+    for node in 0..3 {
+        secrets.give(node, &new)?;
+        cluster.restart(node).await?;
+        cluster.ready().await?;
+        if node == 0 {
+            logged(&cluster, 0, "run with the new one: node-").await?;
+        }
+    }
+    logged(&cluster, 0, "the former one is no longer valid").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_could_not_reach_a_member_is_not_added_during_a_change() -> Result<()> {
+    let (secrets, new) = (Secrets::new()?, ClusterSecret::generate());
+    let mut cluster = secrets
+        .on_a_network(3)?
+        .client(operator(&secrets.first))
+        .start()
+        .await?;
+    for node in 0..3 {
+        secrets.give(node, &new)?;
+    }
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+    let client = cluster.client().await?;
+    faults::lead(&cluster, &client, 0).await?;
+    cluster.kill(2).await?;
+    cluster.wipe(2)?;
+    cluster.restart(2).await?;
+    let peer = format!("127.0.0.1:{}", cluster.ports(2).peer);
+    let refused = client.cluster().add(&peer).await.unwrap_err();
+    ensure!(
+        refused.to_string().contains("lacks the former cluster secret"),
+        "{refused}"
+    );
+
+    secrets.give(2, &secrets.first)?;
+    cluster.restart(2).await?;
+    client.cluster().add(&peer).await?;
+    cluster.ready().await
 }

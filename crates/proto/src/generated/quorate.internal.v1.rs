@@ -200,6 +200,9 @@ pub struct HelloResponse {
     /// Why the node does not agree to end that transition yet. Empty if it does.
     #[prost(string, tag = "25")]
     pub transition_hold: ::prost::alloc::string::String,
+    /// Names the node's newest cluster secret, if it also has certificates. Its handshakes then prove no secret.
+    #[prost(string, tag = "26")]
+    pub secret_name: ::prost::alloc::string::String,
 }
 /// What an election or a recovery compares.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -159,6 +159,8 @@ impl PeerService {
             certificate_expired: self.membership.pool.transport().is_certificate_expired(),
             health: Some(self.membership.groups.links.own_report()),
             closed: !transition.is_some_and(Transition::is_running),
+            secret_name: (self.membership.pool.transport().secret_names().into_iter().next())
+                .unwrap_or_default(),
             transition_hold: transition.and_then(Transition::hold).unwrap_or_default(),
         }))
     }

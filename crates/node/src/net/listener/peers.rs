@@ -10,6 +10,7 @@ use futures_util::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use quorate_raft::Transition;
 use quorate_raft::transport::{self, Connection, Tcp, Transport};
+use quorate_tls::ClusterSecret;
 use tokio::net::TcpListener;
 
 use super::Listener;
@@ -24,7 +25,8 @@ const CONNECTIONS_MAX: usize = 256;
 #[derive(Clone, Debug)]
 pub struct PeerTransport {
     encryption: Encryption,
-    transition: Transition,
+    /// Also if certificates replace them on this port.
+    secrets: ClusterSecrets,
     /// See [`Transport::lenient`].
     is_lenient: bool,
     /// Maps a dialled address back to the advertised one, which the peer's certificate names.
@@ -44,7 +46,7 @@ impl PeerTransport {
                 certificates: tls.map(|tls| (tls, Port::Peer)),
                 secrets: secrets.guard_peer_port().then(|| secrets.clone()),
             },
-            transition: secrets.transition().clone(),
+            secrets: secrets.clone(),
             is_lenient: false,
             advertised: Arc::new(advertised.collect()),
             warnings: Arc::default(),
@@ -78,7 +80,8 @@ impl PeerTransport {
             }
         }
         let lacks_secret = "it does not have this node's cluster secret, unless it has just stopped; give each node the same \
-                            --cluster-secret-file, or stop this node if it has been removed from the cluster";
+                            --cluster-secret-file, or stop this node if it has been removed from the cluster; during a change of the \
+                            secret, start a new node with the former one first";
         Ok(Err(refusal.unwrap_or_else(|| io::Error::other(lacks_secret))))
     }
 
@@ -138,6 +141,34 @@ impl Transport for PeerTransport {
         })
     }
 
+    fn lacks_former_secret(&self, address: &str) -> BoxFuture<'static, bool> {
+        let uses_secrets = self.encryption.certificates.is_none();
+        let former = Vec::from_iter(self.secrets.keys().into_iter().skip(1).filter(|_| uses_secrets));
+        let address = address.to_owned();
+        Box::pin(async move {
+            for key in &former {
+                if let Ok(tcp) = Tcp.connect(&address).await
+                    && key.clone().connect(tcp, Overlap::Any).await.is_ok()
+                {
+                    return false;
+                }
+            }
+            !former.is_empty()
+        })
+    }
+
+    fn secret_names(&self) -> Vec<String> {
+        match self.encryption.certificates {
+            Some(_) => self
+                .secrets
+                .all()
+                .iter()
+                .map(ClusterSecret::peer_key_name)
+                .collect(),
+            None => Vec::new(),
+        }
+    }
+
     fn lenient(&self) -> Option<Arc<dyn Transport>> {
         self.encryption.secrets.as_ref()?;
         Some(Arc::new(Self {
@@ -155,7 +186,7 @@ impl Transport for PeerTransport {
     }
 
     fn transition(&self) -> Option<&Transition> {
-        Some(&self.transition)
+        Some(self.secrets.transition())
     }
 
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<transport::Listener>> {
