@@ -226,6 +226,29 @@ impl Term {
         Some((alias.as_text()?, scopes.collect::<Option<Vec<_>>>()?.join(" ")))
     }
 
+    /// IANA's name of a cipher suite that is written as `{ecdhe_rsa, aes_256_gcm, aead, sha384}`, or as a map of those four.
+    fn as_cipher_suite(&self) -> Option<String> {
+        let field = |fields: &[Self], name| {
+            let (_, value) = fields
+                .iter()
+                .filter_map(Self::as_pair)
+                .find(|(key, _)| *key == name)?;
+            value.as_text()
+        };
+        let [exchange, cipher, hash] = match self {
+            Self::Tuple(items) if let [exchange, cipher, _, hash] = &items[..] => {
+                [exchange, cipher, hash].map(Self::as_text)
+            }
+            Self::List(fields) => ["key_exchange", "cipher", "prf"].map(|name| field(fields, name)),
+            _ => return None,
+        };
+        let name = match exchange?.as_str() {
+            "any" => format!("TLS_{}_{}", cipher?, hash?),
+            exchange => format!("TLS_{exchange}_WITH_{}_{}", cipher?, hash?),
+        };
+        Some(name.to_uppercase())
+    }
+
     /// Also an address and its port.
     fn as_text(&self) -> Option<String> {
         let joined = |items: &[Self], by| {
@@ -262,6 +285,11 @@ impl Term {
                 Some((host, port)) if name.ends_with("_listeners") => {
                     let port = port.as_text().unwrap_or_default();
                     flat.push((format!("{name}.{number}"), format!("{host}:{port}")));
+                }
+                None if name.ends_with(".ciphers")
+                    && let Some(suite) = item.as_cipher_suite() =>
+                {
+                    flat.push((format!("{name}.{number}"), suite));
                 }
                 Some((key, value)) => value.flatten(format!("{name}.{key}"), flat),
                 None => item.flatten(format!("{name}.{number}"), flat),

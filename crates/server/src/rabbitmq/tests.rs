@@ -612,6 +612,29 @@ fn versions_and_ciphers_select_the_suites_of_a_listener() {
 }
 
 #[test]
+fn a_cipher_suite_may_be_an_erlang_term() {
+    let advanced = r#"[{rabbit, [{ssl_listeners, [1]}, {ssl_options, [{certfile, "c"}, {ciphers, [
+        {ecdhe_rsa, aes_256_gcm, aead, sha384},
+        #{key_exchange => any, cipher => aes_128_gcm, mac => aead, prf => sha256}
+    ]}]}]}]."#;
+    let (_, translated) = Setup::new(&[("advanced.config", advanced)])
+        .translate(&[], &[])
+        .unwrap();
+    assert_matches!(
+        &translated.endpoints[0].tls.as_ref().unwrap().usage,
+        Usage::Listener { restrictions, .. } if restrictions.excluded_suites.len() == 7
+    );
+}
+
+#[test]
+fn an_empty_list_of_plugins_opens_no_web_port() {
+    let (settings, _) = Setup::new(&[])
+        .translate(&[("RABBITMQ_ENABLED_PLUGINS", "")], &[])
+        .unwrap();
+    assert_eq!(settings.web_port, None);
+}
+
+#[test]
 fn a_cluster_list_may_name_only_the_node_itself() {
     let starts = |text: &str, variables: &[(&str, &str)]| {
         let setup = Setup::new(&[("rabbitmq.conf", text)]);

@@ -17,14 +17,18 @@ pub(crate) struct Variables {
 }
 
 impl<K: Into<String>, V: Into<String>> FromIterator<(K, V)> for Variables {
-    /// As in RabbitMQ, an empty variable counts as unset.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
         let pairs = pairs.into_iter().map(|(name, value)| (name.into(), value.into()));
         Self {
-            values: pairs.filter(|(_, value)| !value.is_empty()).collect(),
+            values: pairs.filter(|(name, value)| is_set(name, value)).collect(),
             used: BTreeSet::new(),
         }
     }
+}
+
+/// As in RabbitMQ, an empty variable counts as unset, except that an empty list of plugins enables none.
+fn is_set(name: &str, value: &str) -> bool {
+    !value.is_empty() || name == "RABBITMQ_ENABLED_PLUGINS"
 }
 
 impl Variables {
@@ -69,7 +73,7 @@ impl Variables {
                 )),
             }
         }
-        values.retain(|_, value| !value.is_empty());
+        values.retain(|name, value| is_set(name, value));
         values.append(&mut self.values);
         self.values = values;
         Ok(())

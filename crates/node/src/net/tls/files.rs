@@ -43,6 +43,8 @@ pub(super) struct Credentials {
     /// Empty for the certificate of the client ports, as are the `client_roots`.
     pub(super) node_roots: Arc<RootCertStore>,
     pub(super) client_roots: Arc<RootCertStore>,
+    /// The certificates of the `client_roots`.
+    pub(super) client_bundle: Vec<CertificateDer<'static>>,
     pub(super) expiries: Vec<Expiry>,
     /// As of the time of loading.
     faults: Faults,
@@ -174,6 +176,7 @@ impl Paths {
                 identity,
                 node_roots: no_roots.clone(),
                 client_roots: no_roots,
+                client_bundle: Vec::new(),
             });
         };
         let mut expiries = vec![expiry(Certificate::Node, &self.cert, &contents.cert)?];
@@ -195,6 +198,7 @@ impl Paths {
             identity,
             node_roots,
             client_roots,
+            client_bundle: quorate_tls::certificates(contents.client_ca.as_ref().unwrap_or(ca))?,
             expiries,
         })
     }

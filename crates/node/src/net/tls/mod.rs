@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use quorate_tls::rustls::pki_types::CertificateDer;
 use quorate_tls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use quorate_tls::rustls::sign::CertifiedKey;
 use quorate_tls::rustls::{RootCertStore, ServerConfig};
@@ -145,7 +146,7 @@ struct Shared {
 struct Loaded {
     node_roots: Arc<RootCertStore>,
     client_cas: RootCertStore,
-    client_roots: Arc<RootCertStore>,
+    client_bundle: Vec<CertificateDer<'static>>,
     connector: Connector,
     peer: Arc<ServerConfig>,
     client: Arc<ServerConfig>,
@@ -295,7 +296,7 @@ impl Tls {
                 .map_err(|why| format!("it has no node certificate: {why}"))?;
         }
         if let Usage::Listener { restrictions, .. } = &self.0.settings.usage {
-            restrictions.check_chain(chain, &loaded.client_roots)?;
+            restrictions.check_chain(chain, &loaded.client_bundle)?;
         }
         let logs_in = !matches!(self.0.settings.usage, Usage::Listener { logs_in: false, .. });
         let name = chain.first().filter(|_| logs_in).and_then(x509::common_name);
@@ -367,7 +368,7 @@ impl Loaded {
                 &node.node_roots,
                 &node.client_roots,
             ),
-            client_roots: node.client_roots.clone(),
+            client_bundle: node.client_bundle.clone(),
             expiries: all.flat_map(|credentials| credentials.expiries.clone()).collect(),
         }
     }

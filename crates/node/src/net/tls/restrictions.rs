@@ -1,6 +1,6 @@
 //! What one listener refuses although TLS would accept it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_tls::rustls::RootCertStore;
@@ -8,13 +8,15 @@ use quorate_tls::rustls::crypto::CryptoProvider;
 use quorate_tls::rustls::pki_types::{CertificateDer, UnixTime};
 use quorate_tls::rustls::server::WebPkiClientVerifier;
 
+use super::x509;
+
 /// The default restricts nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Restrictions {
     /// Cipher suites that are not offered, by rustls' names. A version of TLS without a suite is not offered either. At
     /// least one suite remains.
     pub excluded_suites: BTreeSet<&'static str>,
-    /// Most intermediate certificates between a client's and a trusted one.
+    /// Most intermediate certificates between a client's and its root, including those of the CA's file.
     pub intermediates_max: Option<usize>,
 }
 
@@ -30,21 +32,35 @@ impl Restrictions {
     pub(super) fn check_chain(
         &self,
         chain: &[CertificateDer<'_>],
-        roots: &Arc<RootCertStore>,
+        bundle: &[CertificateDer<'static>],
     ) -> Result<(), String> {
         let Some(((leaf, others), max)) = chain.split_first().zip(self.intermediates_max) else {
             return Ok(());
         };
-        if others.len() <= max {
+        let mut by_depth: BTreeMap<usize, RootCertStore> = BTreeMap::new();
+        for trusted in bundle {
+            let path = std::iter::successors(Some(trusted), |certificate| x509::issuer(certificate, bundle));
+            let roots = by_depth
+                .entry(path.skip(1).take(bundle.len()).count())
+                .or_insert_with(RootCertStore::empty);
+            roots.add(trusted.clone()).map_err(|error| error.to_string())?;
+        }
+        if by_depth.keys().all(|depth| depth + others.len() <= max) {
             return Ok(());
         }
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), quorate_tls::provider());
-        let verifier = verifier.build().map_err(|error| error.to_string())?;
-        match verifier.verify_client_cert(leaf, &others[..max], UnixTime::now()) {
-            Ok(_) => Ok(()),
-            Err(_) => Err(format!(
-                "its certificate has more than {max} intermediate certificates"
-            )),
+        for (depth, roots) in by_depth.into_iter().take_while(|(depth, _)| *depth <= max) {
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), quorate_tls::provider());
+            let verifier = verifier.build().map_err(|error| error.to_string())?;
+            let allowed = &others[..others.len().min(max - depth)];
+            if verifier
+                .verify_client_cert(leaf, allowed, UnixTime::now())
+                .is_ok()
+            {
+                return Ok(());
+            }
         }
+        Err(format!(
+            "its certificate has more than {max} intermediate certificates"
+        ))
     }
 }

@@ -42,6 +42,19 @@ pub(super) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     names.pop().filter(|_| names.is_empty())
 }
 
+/// The certificate of a bundle whose subject has issued this one. None if this one is its own issuer.
+pub(super) fn issuer<'a>(
+    certificate: &CertificateDer<'_>,
+    bundle: &'a [CertificateDer<'static>],
+) -> Option<&'a CertificateDer<'static>> {
+    // Discarded: one of X.509 v1 cannot be parsed, and can only be a root.
+    let parsed = webpki::EndEntityCert::try_from(certificate).ok();
+    let issued = parsed.filter(|parsed| parsed.issuer() != parsed.subject())?;
+    let is_issuer =
+        |other| webpki::anchor_from_trusted_cert(other).is_ok_and(|other| *other.subject == *issued.issuer());
+    bundle.iter().find(|other| is_issuer(other))
+}
+
 /// Whether it is valid for a host name or an IP address.
 pub(super) fn has_name(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let name = ServerName::try_from(host.trim_matches(['[', ']'])).ok();
