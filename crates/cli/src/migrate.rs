@@ -104,6 +104,8 @@ pub struct MigrateArgs {
 
 pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Failure> {
     let source = Source::connect(&args).await?;
+    // An earlier run may have imported them.
+    let args = with_imported_login(args, &source).await?;
     let selection = Selection::new(&args, &source).await?;
     let queues = selection.queues().await?;
     selection.check_found(&queues)?;
@@ -127,7 +129,7 @@ pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Fail
         source.close_idle().await;
         return report.finish();
     }
-    let args = with_imported_login(args.clone(), &source, &root).await;
+    let args = with_imported_login(args.clone(), &source).await?;
     let root = in_vhost(&args.options, "/")?;
     let queues = report.without_immovable(queues);
     if args.dry_run {
@@ -141,13 +143,20 @@ pub(crate) async fn run(args: MigrateArgs, context: &Context) -> Result<(), Fail
 }
 
 /// Imported users require logins. A command that began without one goes on as the administrator whose definitions it has read.
-async fn with_imported_login(mut args: MigrateArgs, source: &Source, root: &Context) -> MigrateArgs {
-    let asked = root.client.describe_access().await;
-    if asked.is_err_and(|error| error.reason() == Some(Reason::LoginRefused)) {
+async fn with_imported_login(mut args: MigrateArgs, source: &Source) -> Result<MigrateArgs, Failure> {
+    let is_refused = async |args: &MigrateArgs| {
+        let asked = in_vhost(&args.options, "/")?.client.describe_access().await;
+        Ok::<_, Failure>(asked.is_err_and(|error| error.reason() == Some(Reason::LoginRefused)))
+    };
+    let given = args.clone();
+    if is_refused(&args).await? {
         let Login { user, password } = source.management_login.clone();
         (args.options.login.user, args.options.login.password) = (Some(user), Some(password));
+        if is_refused(&args).await? {
+            return Ok(given);
+        }
     }
-    args
+    Ok(args)
 }
 
 fn in_vhost(options: &Options, vhost: &str) -> Result<Context, Failure> {
