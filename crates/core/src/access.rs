@@ -13,16 +13,20 @@ use crate::ids::{ExchangeName, IssuerName, Millis, Timestamp, TokenName, UserNam
 use crate::issuer::{Issuer, IssuerChange};
 use crate::limits::{
     API_TOKENS_MAX, METADATA_BYTES_MAX, PARAMETERS_MAX, PASSWORD_HASH_BYTES_MAX, PATTERN_BYTES_MAX,
-    PERMISSIONS_MAX, USERS_MAX,
+    PERMISSIONS_MAX, SETUP_PARAMETERS_MAX, USERS_MAX,
 };
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{check_span, invalid};
 use crate::quota::{Quota, QuotaOwner};
 use crate::state_machine::StateMachine;
+use crate::version::MachineVersion;
 use crate::vhost::VhostInfo;
 
 /// The first user, whose password is its name. It cannot log in while authentication is enabled.
 pub const GUEST: &str = "guest";
+
+/// The global parameters with this prefix record the steps of the cluster's set-up. No client sees or sets them.
+pub const SETUP_PARAMETER_PREFIX: &str = "quorate.setup.";
 const GUEST_HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$Yrs3shOq/03UaeduuiLcIQ$OB5caiUWUgww16dRXRo4vV3CQ+TL2OBYgG5u2p7EwIE";
 
@@ -250,6 +254,17 @@ impl StateMachine {
         self.access.login_rule
     }
 
+    /// Whether every node refuses anonymous callers, whatever its settings.
+    #[must_use]
+    pub fn requires_logins(&self) -> bool {
+        self.access.is_enabled || self.access.login_rule == LoginRule::Required
+    }
+
+    /// The users other than `guest` who have the role `admin` and a password.
+    pub fn administrators(&self) -> impl Iterator<Item = &UserName> {
+        self.access.administrators()
+    }
+
     /// The password hash of `guest`, if that user exists and has one.
     #[must_use]
     pub fn guest_hash(&self) -> Option<&Secret<String>> {
@@ -291,7 +306,7 @@ impl StateMachine {
         };
         self.ignored_by_quotas = None;
         let guest_hash = self.guest_hash().cloned();
-        self.access.change(change, self.now)?;
+        self.access.change(change, self.now, self.version)?;
         if self.access.login_rule == LoginRule::RequiredOnceGuestChanges
             && self.guest_hash() != guest_hash.as_ref()
         {
@@ -303,7 +318,12 @@ impl StateMachine {
 }
 
 impl Access {
-    fn change(&mut self, change: &AccessChange, now: Timestamp) -> Result<(), Rejection> {
+    fn change(
+        &mut self,
+        change: &AccessChange,
+        now: Timestamp,
+        version: MachineVersion,
+    ) -> Result<(), Rejection> {
         match change {
             AccessChange::AddUser {
                 name,
@@ -458,7 +478,9 @@ impl Access {
             } => {
                 check_metadata("parameter", [name, json])?;
                 if !self.parameters.contains_key(name) {
-                    check_count(self.parameters.len(), PARAMETERS_MAX, "global parameters")?;
+                    let is_record = name.starts_with(SETUP_PARAMETER_PREFIX) && version >= MachineVersion::V7;
+                    let count_max = PARAMETERS_MAX + if is_record { SETUP_PARAMETERS_MAX } else { 0 };
+                    check_count(self.parameters.len(), count_max, "global parameters")?;
                 }
                 self.parameters.insert(name.clone(), json.clone());
             }
@@ -528,13 +550,15 @@ impl Access {
             .map(|(digest, _)| *digest)
     }
 
+    fn administrators(&self) -> impl Iterator<Item = &UserName> {
+        let others = self.users.iter().filter(|(name, _)| name.as_str() != GUEST);
+        let admins = others.filter(|(_, user)| user.role == Role::Admin && user.password_hash.is_some());
+        admins.map(|(name, _)| name)
+    }
+
     /// Someone other than `leaving` can log in and administer the cluster.
     fn check_has_admin(&self, leaving: Option<&UserName>) -> Result<(), Rejection> {
-        let mut others = self
-            .users
-            .iter()
-            .filter(|(name, _)| name.as_str() != GUEST && Some(*name) != leaving);
-        if others.any(|(_, user)| user.role == Role::Admin && user.password_hash.is_some()) {
+        if self.administrators().any(|name| Some(name) != leaving) {
             return Ok(());
         }
         Err(Rejection::AdminRequired)

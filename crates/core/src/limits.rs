@@ -144,6 +144,9 @@ pub const SCHEDULE_OVERHEAD_BYTES: usize = 1024;
 pub const SCHEDULE_INTERVAL_MIN: Millis = Millis(100);
 /// Most global parameters.
 pub const PARAMETERS_MAX: usize = 1_000;
+
+/// The record of the cluster's [set-up](crate::access::SETUP_PARAMETER_PREFIX) may exceed that by this many, so that clients cannot crowd it out.
+pub const SETUP_PARAMETERS_MAX: usize = 8;
 /// Most bytes of a policy's definition, of a global parameter, of a user's tags, and of a vhost's description and tags.
 pub const METADATA_BYTES_MAX: usize = 4 * 1024;
 /// Most bytes of a password hash.

@@ -62,6 +62,7 @@
 //! | 6 | a delay queue remembers which of its messages are cancels | `publish` |
 //! | 6 | a moved stream keeps its offsets also if its target is recovered during the copy | `stream` |
 //! | 7 | the name of a reader belongs to a user, and a reset or a delete returns the former offset | `stream::readers` |
+//! | 7 | the record of the set-up has room beyond the limit on global parameters | `access` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 6 are
 //! released and frozen, so a new command, rule or shape needs a later one.

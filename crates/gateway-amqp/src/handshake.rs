@@ -78,6 +78,17 @@ pub(crate) async fn before<T>(deadline: Instant, part: impl Future<Output = Resu
     done.unwrap_or(Err(Fault::Broken("the handshake took too long")))
 }
 
+/// A client that is set to `EXTERNAL` hangs up if that is not offered, and its own error names no cause.
+fn explain_missing_external(broker: &Broker, sasl: &Sasl, has_password: Option<bool>) {
+    if has_password == Some(true) && !sasl.offers_external(has_password) {
+        tracing::warn!(
+            user = broker.certificate_name(),
+            "a client with a certificate has left before its login. EXTERNAL was not offered, because its user has a password; \
+             let it use the password, or replace the user by one with --no-password"
+        );
+    }
+}
+
 /// What follows the protocol header of 0-9-1.
 pub(crate) async fn open(wire: &mut Wire, broker: &Broker, config: &Config) -> Result<Opened> {
     let has_password = wire.during(broker.certificate_user_has_password()).await?;
@@ -85,7 +96,8 @@ pub(crate) async fn open(wire: &mut Wire, broker: &Broker, config: &Config) -> R
     wire.send(0, AMQPMethod::Start(start(&mechanisms)));
     let AMQPMethod::StartOk(mut start_ok) = next_method(wire)
         .await
-        .inspect_err(|_| audit_if_oversized(wire))?
+        .inspect_err(|_| audit_if_oversized(wire))
+        .inspect_err(|_| explain_missing_external(broker, &config.sasl, has_password))?
     else {
         return Err(unexpected("start-ok"));
     };

@@ -246,7 +246,8 @@ pub(crate) async fn import_definitions(
     vhost: VhostName,
     request: v1::ImportDefinitionsRequest,
 ) -> Result<v1::ImportDefinitionsResponse, BrokerError> {
-    let Report { counts, notes } = definitions::import(&broker, vhost, request.json, request.dry_run).await?;
+    let Report { counts, notes, .. } =
+        definitions::import(&broker, vhost, request.json, request.dry_run).await?;
     let counts = counts.into_iter().map(|counts| v1::DefinitionCounts {
         kind: counts.kind.to_owned(),
         created: counts.created,

@@ -86,6 +86,12 @@ impl Membership {
         Ok(())
     }
 
+    pub(crate) async fn has_older_member(&self) -> bool {
+        let peers = self.survey().await.peers;
+        let mut answers = peers.iter().filter_map(|peer| peer.hello.as_ref());
+        answers.any(|hello| *supported(hello).end() < Transition::ENDS_AT)
+    }
+
     /// Refuses a node that could not apply the log. No upgrade is allowed while the guard lives.
     pub(crate) async fn admit_version(
         &self,

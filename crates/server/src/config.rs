@@ -145,7 +145,7 @@ pub(crate) struct Config {
     /// Set by [`load_keys`](Self::load_keys), like `secrets`.
     pub(crate) tls: Option<Tls>,
     pub(crate) secrets: ClusterSecrets,
-    /// The node can be reached from a network, and no setting says that it may refuse the clients of release 0.6.0.
+    /// No setting says that the node may refuse the clients of release 0.6.0.
     pub(crate) checks_former_clients: bool,
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
     pub(crate) first_user: Option<FirstUser>,
@@ -360,17 +360,14 @@ impl Config {
                 _ if has_proxies || addresses.any(|ip| !ip.to_canonical().is_loopback()) => Exposure::Closed,
                 _ => Exposure::Loopback,
             },
-            admits_guest: is_rabbitmq && node.requires_login,
+            admits_guest: is_rabbitmq,
             loopback_users: translated.loopback_users,
             follows_rabbitmq: is_rabbitmq,
         };
         let adds_admin = first_user.is_some()
             && first_user::is_first_start(&node.data_dir)
             && !transition::has_new_disk(&node.data_dir);
-        let checks_former_clients = node.logins.exposure != Exposure::Loopback
-            && settings.open != Some(false)
-            && !is_rabbitmq
-            && !adds_admin;
+        let checks_former_clients = settings.open != Some(false) && !is_rabbitmq && !adds_admin;
         let mut definitions =
             Definitions::read(settings.definitions.as_deref().unwrap_or_default()).map_err(Fatal::usage)?;
         definitions.is_always_imported = translated.always_imports;

@@ -69,25 +69,15 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker, start: Start<'_>) -
     let mut marked = tokio::fs::read_to_string(data.join(MARKER_FILE))
         .await
         .unwrap_or_default();
-    if let Some(first_user) = &config.first_user {
-        if is_first {
-            operator.caught_up_once().await;
-            let is_first_admin = matches!(first_user, FirstUser::Admin(..))
-                && is_restore(config)
-                && !operator.has_administrator();
-            if is_first_admin || !start.may_repeat_older_setup(&operator) {
-                first_user.apply_once(&operator).await?;
-            } else {
-                first_user.warn_of_skip(&operator);
-                ASSUMED.clone_into(&mut marked);
-            }
-        }
-        if marked != ASSUMED {
-            wait_if(
-                is_first,
-                record(&operator, SetupStep::FirstUser, DONE.to_owned(), false),
-            )
-            .await;
+    if is_first && let Some(first_user) = &config.first_user {
+        operator.caught_up_once().await;
+        let is_first_admin =
+            matches!(first_user, FirstUser::Admin(..)) && is_restore(config) && !operator.has_administrator();
+        if is_first_admin || !start.may_repeat_older_setup(&operator) {
+            first_user.apply_once(config, &operator).await?;
+        } else {
+            first_user.warn_of_skip(&operator);
+            ASSUMED.clone_into(&mut marked);
         }
     }
     let is_rabbitmq = matches!(config.first_user, Some(FirstUser::Rabbitmq(_)));
@@ -101,7 +91,15 @@ pub(crate) async fn set_up(config: &Config, broker: &Broker, start: Start<'_>) -
         .import(&operator, data, is_strict, start)
         .await?;
     replicate_login_rule(config, &operator).await;
+    // Only now, because a start that the definitions have refused is repeated with other settings.
     if config.first_user.is_some() {
+        if marked != ASSUMED {
+            wait_if(
+                is_first,
+                record(&operator, SetupStep::FirstUser, DONE.to_owned(), false),
+            )
+            .await;
+        }
         marker::store(data.join(MARKER_FILE), marked).await?;
     }
     if let Some(FirstUser::Rabbitmq(user)) = &config.first_user {
@@ -281,8 +279,13 @@ impl FirstUser {
         }
     }
 
-    async fn apply_once(&self, operator: &Broker) -> Result<(), Fatal> {
-        if operator.cluster_requires_logins() || !operator.setup_record(SetupStep::FirstUser).is_empty() {
+    async fn apply_once(&self, config: &Config, operator: &Broker) -> Result<(), Fatal> {
+        // Only an unfinished start of its own can have required logins of a standalone node.
+        let joins_others = !config.node.is_standalone || is_restore(config);
+        let needs_no_user =
+            operator.has_administrator() || (matches!(self, Self::Rabbitmq(_)) && joins_others);
+        let has_logins = operator.cluster_requires_logins() && needs_no_user;
+        if has_logins || !operator.setup_record(SetupStep::FirstUser).is_empty() {
             return Ok(());
         }
         let setting = match self {

@@ -156,10 +156,14 @@ async fn check_logins(config: &Config, transition: &Transition, broker: &Broker)
     let Some(names) = users_without_permissions(broker, &[Role::User]) else {
         return Ok(());
     };
+    // After a full stop, the data of a node on loopback opens without a setting.
+    if config.node.logins.exposure == Exposure::Loopback && !broker.has_older_member().await {
+        return Ok(());
+    }
     Err(Fatal::usage(format!(
         "these users have no permissions, which since release 0.7.0 hold without `auth enable` too: {names}. Nothing was upgraded. \
          Give each its permissions with `quorate permission set USER`, or delete it, while release 0.6.0 runs. To refuse them \
-         and all clients without a login now, start this node with --open=false"
+         now, start this node with --open=false; on a network, that also refuses all clients without a login"
     )))
 }
 
@@ -194,10 +198,7 @@ pub(crate) fn is_restore(config: &Config) -> bool {
 }
 
 async fn create(data: &Path, file: &str) -> Result<(), Fatal> {
-    match data.join(file) {
-        path if path.exists() => Ok(()),
-        path => marker::store(path, String::new()).await,
-    }
+    marker::store(data.join(file), String::new()).await
 }
 
 async fn remove(data: &Path, file: &str) -> Result<(), Fatal> {

@@ -21,7 +21,7 @@ fn guest() -> quorate_client::Builder {
     Client::builder().password("guest", "guest")
 }
 
-fn administrators(names: &[&str]) -> String {
+pub(super) fn administrators(names: &[&str]) -> String {
     let users = names
         .iter()
         .map(|name| json!({ "name": name, "password": PASSWORD, "tags": "administrator" }));
@@ -184,23 +184,21 @@ async fn an_import_leaves_no_password_that_rabbitmq_would_refuse() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_more_file_of_definitions_imports_no_other_again() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    fs::write(
-        directory.path().join("1.json"),
-        administrators(&["root", "former"]),
-    )?;
-    let builder = Cluster::builder(1).setting("definitions", directory.path().display().to_string());
-    let mut cluster = builder.client(login("root")).start().await?;
-    let root = cluster.client().await?;
-    root.delete_user("former").await?;
-    fs::write(directory.path().join("2.json"), administrators(&["second"]))?;
+async fn a_node_without_a_secret_keeps_a_way_to_administer_it() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let anonymous = cluster.client().await?;
+    anonymous.delete_user("guest").await?;
+    let refused = anonymous.describe_access().await.unwrap_err();
+    ensure!(refused.to_string().contains("--reset-admin"), "{refused}");
+
+    cluster.set_setting(0, "initial-admin", "root");
+    cluster.set_env(0, "QUORATE_INITIAL_ADMIN_PASSWORD", PASSWORD);
+    cluster.set_client(login("root"));
     cluster.restart(0).await?;
     cluster.ready().await?;
-    let users = root.describe_access().await?.users;
-    assert_eq!(
-        Vec::from_iter(users.iter().map(|user| user.name.as_str())),
-        ["guest", "root", "second"]
-    );
+    let root = cluster.client().await?;
+    root.set_auth_enabled(false).await?;
+    root.import_definitions(administrators(&["root"]), false).await?;
+    assert_eq!(reason(root.delete_user("root").await)?, Reason::AdminRequired);
     Ok(())
 }

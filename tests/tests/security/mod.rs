@@ -4,6 +4,7 @@ mod amqp1;
 mod closing;
 pub(crate) mod cluster_secret;
 mod defaults;
+mod definitions;
 mod drop_in;
 mod initial_admin;
 mod issuers;

@@ -291,9 +291,12 @@ async fn a_client_certificate_logs_in_over_grpc_and_amqp() -> Result<()> {
     )
     .await;
     assert!(offered.contains("PLAIN") && !offered.contains("EXTERNAL"));
-    anonymous.delete_user("ann").await?;
-    anonymous.add_user("ann", None, Role::Admin).await?;
-    anonymous.set_auth_enabled(true).await?;
+    logged(&cluster.nodes, 0, "EXTERNAL was not offered").await?;
+    // RabbitMQ stores this hash, of the empty password, for a user without one.
+    let hash = "AAAAAN8/YZgEqS/bQFcZLcQ910jqd4rcUrxJjOgFJMAUuBEZ";
+    let ann =
+        serde_json::json!({ "users": [{ "name": "ann", "password_hash": hash, "tags": "administrator" }] });
+    anonymous.import_definitions(ann.to_string(), false).await?;
     let run = |name: &str| {
         let [ca, cert, key] =
             ["ca.pem".to_owned(), format!("{name}.pem"), format!("{name}.key")].map(|file| files.path(&file));

@@ -1,6 +1,9 @@
 //! A cluster of the last release, on a network, gets its secret in a rolling upgrade.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
+use quorate_client::schedule::Schedule;
 use quorate_client::{Client, Message, Role};
 use quorate_test_cluster::Cluster;
 use quorate_tests::{faults, program};
@@ -198,5 +201,60 @@ async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open()
             .iter()
             .any(|user| user.name == "root")
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn a_user_of_the_released_binary_is_not_locked_out_unasked_on_loopback() -> Result<()> {
+    let new = program::path()?;
+    let mut cluster = Cluster::builder(3).binary(released()?).start().await?;
+    if !cluster.details(0).await?.version.starts_with("0.6.") {
+        return Ok(());
+    }
+    cluster
+        .client()
+        .await?
+        .add_user("app", Some("s3cret"), Role::User)
+        .await?;
+    cluster.set_binary(0, &new);
+    if cluster.restart(0).await.is_ok() {
+        ensure!(cluster.wait_exit(0).await?.code() == Some(2));
+    }
+    logged(&cluster, 0, "hold without `auth enable` too: app.").await?;
+
+    // After a full stop the data opens without a setting.
+    cluster.kill_together(&[1, 2]).await?;
+    for node in 0..3 {
+        cluster.set_binary(node, &new);
+        cluster.restart(node).await?;
+    }
+    wait_for_version(&cluster, NEWEST).await?;
+    logged(&cluster, 0, "If one publishes or consumes").await
+}
+
+/// A refused occurrence is not repeated.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn a_start_that_exits_refuses_no_occurrence_of_the_released_binary() -> Result<()> {
+    let (old, new, secrets) = (released()?, program::path()?, Secrets::new()?);
+    let mut cluster = secrets.on_a_network(1)?.binary(&old).start().await?;
+    if !cluster.details(0).await?.version.starts_with("0.6.") {
+        return Ok(());
+    }
+    wait_for_version(&cluster, 6).await?;
+    let client = cluster.client().await?;
+    client.declare_queue("jobs").send().await?;
+    let poll = Schedule::new("poll", "jobs", "tick").every(Duration::from_millis(100));
+    client.set_schedule(poll).await?;
+
+    cluster.set_binary(0, &new);
+    if cluster.restart(0).await.is_ok() {
+        ensure!(cluster.wait_exit(0).await?.code() == Some(2));
+    }
+    cluster.set_binary(0, &old);
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+    assert_eq!(client.get_schedule("poll").await?.counts.refused, 0);
     Ok(())
 }

@@ -122,6 +122,7 @@ async fn visit_implicit(
         let vhost = VhostName::new(queue.name.vhost()).unwrap_or_default();
         if let Ok(source) = exchange_name(&vhost, "")
             && call.selects("vhost", vhost.as_str())
+            && super::tags::lists_definitions(call, &vhost)
             && !queue.settings.is_internal()
         {
             let binding = Binding {

@@ -88,14 +88,19 @@ pub(super) async fn visit(call: &Call, mut each: impl FnMut(ExchangeView)) -> Re
         Some(vhost) => vec![vhost],
         None => call.broker.vhosts().await?.1,
     };
-    for vhost in vhosts {
+    for vhost in vhosts
+        .into_iter()
+        .filter(|vhost| super::tags::lists_definitions(call, vhost))
+    {
         let views = standard(&vhost).filter_map(|(name, ..)| Some((name.clone(), undeclared(&name)?)));
         let mut standard = BTreeMap::from_iter(views);
         // Its shown name is empty, so it comes first.
         let default = exchange_name(&vhost, "")?;
-        let found = call.broker.exchange(&default).await.map(|(_, found)| found);
+        let found = match call.broker.may_inspect_exchange(&default) {
+            true => Some(call.broker.exchange(&default).await?.1),
+            false => None,
+        };
         found
-            .ok()
             .or(standard.remove(&default))
             .into_iter()
             .for_each(&mut each);

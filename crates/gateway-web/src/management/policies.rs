@@ -23,6 +23,7 @@ pub(super) async fn selected(call: &Call, kind: PolicyKind) -> Result<Vec<Arc<Po
         let id = &policy.id;
         id.kind == kind && call.selects("vhost", id.vhost.as_str()) && call.selects("name", id.name.as_str())
     });
+    policies.retain(|policy| super::tags::lists_definitions(call, &policy.id.vhost));
     Ok(policies)
 }
 

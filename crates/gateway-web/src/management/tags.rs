@@ -1,6 +1,6 @@
 //! What RabbitMQ's tags refuse and Quorate's roles allow. It applies only where the node stands in for RabbitMQ.
 
-use quorate_node::types::Role;
+use quorate_node::types::{Role, VhostName};
 use quorate_node::{Broker, Reason};
 
 use super::Call;
@@ -20,8 +20,10 @@ pub(super) async fn check_call(call: &Call) -> Result<()> {
     let mut segments = call.head.uri.path().trim_matches('/').split('/').skip(1);
     let tags: &[&str] = match (segments.next().unwrap_or_default(), segments.count()) {
         ("global-parameters", _) => &["policymaker", "administrator"],
-        ("vhosts", 1) => &["administrator"],
-        ("vhosts" | "consumers", _) => return Ok(()),
+        ("policies", 2) if !has_any(&call.broker, &["policymaker"]) => &["administrator"],
+        ("vhosts", 1) | ("feature-flags", 2) => &["administrator"],
+        ("connections", 2) if call.has("user") && !is_caller(call) => &["monitoring", "administrator"],
+        ("consumers", _) => return Ok(()),
         // A monitor sees a vhost without permissions only in the lists of all vhosts.
         (resource, _) => {
             let is_exempt = resource != "aliveness-test" && call.broker.has_role(Role::Admin);
@@ -34,14 +36,27 @@ pub(super) async fn check_call(call: &Call) -> Result<()> {
     require_any(&call.broker, tags).map_err(|lack| Problem::new(Reason::AccessRefused, lack))
 }
 
-/// The operator has no tags, and needs none.
+/// Whether a list of exchanges, bindings or policies has those of this vhost.
+pub(super) fn lists_definitions(call: &Call, vhost: &VhostName) -> bool {
+    !call.visitor.web.checks_tags
+        || call.broker.has_role(Role::Admin)
+        || call.broker.check_connection(vhost).is_ok()
+}
+
+fn is_caller(call: &Call) -> bool {
+    (call.broker.user()).is_some_and(|user| user.as_str() == call.parameter("user"))
+}
+
 fn require_any(broker: &Broker, tags: &[&str]) -> Result<(), String> {
-    match broker.identity() {
-        Some(user) if !user.tags.iter().any(|tag| tags.contains(&tag.as_str())) => Err(format!(
-            "user '{}' needs one of the tags {}",
-            user.name,
-            tags.join(", ")
-        )),
-        _ => Ok(()),
-    }
+    let Some(user) = broker.user().filter(|_| !has_any(broker, tags)) else {
+        return Ok(());
+    };
+    let lack = format!("needs one of the tags {}", tags.join(", "));
+    broker.log_refusal(&lack);
+    Err(format!("user '{user}' {lack}"))
+}
+
+/// The operator has no tags, and needs none.
+fn has_any(broker: &Broker, tags: &[&str]) -> bool {
+    (broker.identity()).is_none_or(|user| user.tags.iter().any(|tag| tags.contains(&tag.as_str())))
 }

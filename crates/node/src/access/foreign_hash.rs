@@ -7,7 +7,7 @@ use argon2::password_hash::phc::PasswordHash;
 use argon2::{Algorithm, Params};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate_core::access::Secret;
+use quorate_core::access::{Secret, User};
 use ring::digest;
 
 const SALT_BYTES: usize = 4;
@@ -51,6 +51,11 @@ pub fn rabbitmq_password_hash(password: &[u8]) -> String {
     let salt: [u8; SALT_BYTES] = rand::random();
     let digest = digest::digest(&digest::SHA256, &[&salt, password].concat());
     STANDARD.encode([&salt, digest.as_ref()].concat())
+}
+
+/// RabbitMQ stores the hash of the empty password for a user that was added without one.
+pub(crate) fn has_password(user: &User) -> bool {
+    (user.password_hash.as_ref()).is_some_and(|hash| !matches(&hash.0, b""))
 }
 
 /// Whether `stored` is a RabbitMQ hash of this password.

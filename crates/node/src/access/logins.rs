@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use quorate_core::StateMachine;
-use quorate_core::access::{GUEST, LoginRule};
+use quorate_core::access::{GUEST, LoginRule, Role};
 use quorate_core::ids::UserName;
 
 use super::Access;
@@ -15,12 +15,20 @@ use crate::common::error::BrokerError;
 const AUTH_IS_ENABLED: &str =
     "authentication is enabled; log in with a password, an API token or a certificate";
 
+const NOBODY_ADMINISTERS: &str = "authentication is enabled, and no user is an administrator; log in as a user, or add an \
+    administrator with the cluster secret or by restarting a node with --reset-admin NAME";
+
 const NODE_IS_CLOSED: &str = "this node can be reached from a network, so it needs the login of a user other than guest; \
     the holder of the cluster secret adds one with `quorate user add NAME --role admin --cluster-secret-file FILE`, \
     or restarts a node with --initial-admin NAME; --open admits clients without a login";
 
 const CLIENT_IS_PROXIED: &str = "a request through a proxy needs the login of a user other than guest; add one with \
     `quorate user add NAME --role admin`, or start the node with --open";
+
+/// Deleting `guest`, or importing users, requires logins also of a cluster that has none.
+fn lacks_administrator(state: &StateMachine) -> bool {
+    state.requires_logins() && !state.users().iter().any(|(_, user)| user.role == Role::Admin)
+}
 
 impl Access {
     /// Whether anonymous callers are refused.
@@ -31,6 +39,7 @@ impl Access {
     /// Fails with the reason unless a caller needs no login.
     pub(super) fn admit_anonymous(&self, state: &StateMachine) -> Result<(), BrokerError> {
         match self.enforces_access(state) {
+            true if lacks_administrator(state) => Err(refused(NOBODY_ADMINISTERS)),
             true if state.is_auth_enabled() || self.has_login_rule(state) => Err(refused(AUTH_IS_ENABLED)),
             true => Err(refused(NODE_IS_CLOSED)),
             false => Ok(()),
@@ -55,11 +64,9 @@ impl Access {
 
     /// Whether this node refuses a caller whom the cluster's state admits.
     pub(crate) fn is_stricter_than(&self, state: &StateMachine) -> bool {
-        let admits_anonymous = state.login_rule() != LoginRule::Required;
-        let refuses_guest = state.guest_hash().is_some() && !self.logins.admits_guest;
+        let admits_guest = state.guest_hash().is_some() && !state.is_auth_enabled();
         self.logins.exposure == Exposure::Closed
-            && !state.is_auth_enabled()
-            && (admits_anonymous || refuses_guest)
+            && (!state.requires_logins() || (admits_guest && !self.logins.admits_guest))
     }
 
     /// The cluster has the rule of this node's setting `require-login`.

@@ -64,6 +64,7 @@ pub(crate) use self::audit::{audit_refused_login, watch_failures};
 pub use self::credentials::Credentials;
 pub(crate) use self::credentials::new_api_token;
 pub(crate) use self::expiry::SETTLE_WITHIN;
+pub(crate) use self::foreign_hash::has_password;
 pub use self::foreign_hash::{exported_password_hash, imported_password_hash, rabbitmq_password_hash};
 pub use self::identity::Identity;
 pub use self::jwt::signing_key_from_pem;

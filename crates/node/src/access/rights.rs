@@ -582,11 +582,18 @@ impl Rights<'_> {
     }
 
     pub(super) fn refused(&self, lack: std::fmt::Arguments<'_>) -> BrokerError {
-        let user = self.caller.user.as_ref().map_or("", |user| user.name.as_str());
         if !self.is_quiet {
-            self.access.refusals.log(user, self.origin, &lack.to_string());
+            self.log_refusal(&lack.to_string());
         }
-        BrokerError::AccessRefused(format!("user '{user}' {lack}"))
+        BrokerError::AccessRefused(format!("user '{}' {lack}", self.user_name()))
+    }
+
+    pub(crate) fn log_refusal(&self, lack: &str) {
+        self.access.refusals.log(self.user_name(), self.origin, lack);
+    }
+
+    fn user_name(&self) -> &str {
+        self.caller.user.as_ref().map_or("", |user| user.name.as_str())
     }
 
     pub(super) fn look<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {

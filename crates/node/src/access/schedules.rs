@@ -4,7 +4,7 @@
 //! and on a topic exchange for its routing keys.
 
 use quorate_core::StateMachine;
-use quorate_core::access::{GUEST, LoginRule, Role};
+use quorate_core::access::{GUEST, Role};
 use quorate_core::command::{Command, Publish, Target};
 use quorate_core::ids::{ScheduleName, VhostName};
 use quorate_core::schedule::{Owner, Schedule, ScheduleChange};
@@ -31,9 +31,9 @@ impl Access {
         schedule: &Schedule,
         check: impl FnOnce(&Rights<'_>) -> Result<T, BrokerError>,
     ) -> Result<T, BrokerError> {
-        let mut caller = Caller::from(schedule);
-        if caller.user.is_none() {
-            caller.user = self.root.consensus.with_state(|state| self.stand_in_owner(state));
+        let mut caller = self.caller_of(schedule);
+        if caller.user.is_none() && self.may_yet_admit_anonymous() {
+            caller.user = Some(Principal::operator());
         }
         let rights = self.rights_of(&caller).map_err(|_| {
             let problem = match &schedule.owner {
@@ -47,16 +47,27 @@ impl Access {
         check(&rights)
     }
 
-    /// Whose rights keep a schedule of release 0.6.0 running that has no owner. None = those of anonymous callers.
-    fn stand_in_owner(&self, state: &StateMachine) -> Option<Principal> {
-        // That release stored no owner for `guest`, who is the default user of the RabbitMQ image.
-        if self.logins.follows_rabbitmq {
+    /// Who publishes the occurrences of a schedule.
+    pub(crate) fn caller_of(&self, schedule: &Schedule) -> Caller {
+        let guest = |state: &StateMachine| {
             let (name, guest) = state.users().iter().find(|(name, _)| name.as_str() == GUEST)?;
-            return Some(Principal::new(name.clone(), guest.key));
-        }
-        // This node may yet exit because it would lock clients out, and a refused occurrence is not repeated.
-        let admits_anonymous = !state.is_auth_enabled() && state.login_rule() != LoginRule::Required;
-        (admits_anonymous && self.secrets.transition().is_running()).then(Principal::operator)
+            Some(Principal::new(name.clone(), guest.key))
+        };
+        let user = match &schedule.owner {
+            Some(owner) => Some(Principal::new(owner.name.clone(), owner.key)),
+            // Release 0.6.0 stored no owner for `guest`, who is the default user of the RabbitMQ image.
+            None if self.logins.follows_rabbitmq => self.root.consensus.with_state(guest),
+            None => None,
+        };
+        Caller { user, session: None }
+    }
+
+    /// In the transition from release 0.6.0, a node that refuses anonymous callers may yet exit because it locks clients out. Its
+    /// refusal must not end an occurrence, because a refused one is not repeated.
+    pub(crate) fn may_yet_admit_anonymous(&self) -> bool {
+        !self.logins.follows_rabbitmq
+            && self.secrets.transition().is_running()
+            && !self.root.consensus.with_state(StateMachine::requires_logins)
     }
 
     fn owner_of(&self, caller: &Caller) -> Option<Owner> {
@@ -68,17 +79,6 @@ impl Access {
             name: user.name.clone(),
             key: user.key,
         })
-    }
-}
-
-/// The owner of a schedule.
-impl From<&Schedule> for Caller {
-    fn from(schedule: &Schedule) -> Self {
-        let principal = |owner: &Owner| Principal::new(owner.name.clone(), owner.key);
-        Self {
-            user: schedule.owner.as_ref().map(principal),
-            session: None,
-        }
     }
 }
 

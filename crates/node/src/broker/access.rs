@@ -8,6 +8,7 @@ use quorate_core::access::{
 };
 use quorate_core::command::Command;
 use quorate_core::ids::{ExchangeName, Millis, RequestId, ShardId, TokenName, UserName, VhostName};
+use quorate_core::outcome::Rejection;
 use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
 use quorate_core::{MachineVersion, Partial, StateMachine};
@@ -36,7 +37,7 @@ pub struct AccessView {
 impl Broker {
     /// Declares a vhost. Returns true if it was created.
     pub async fn declare_vhost(&self, id: Option<RequestId>, name: VhostName) -> Answered<bool> {
-        let needs_permissions = self.groups().access().logins.follows_rabbitmq;
+        let needs_permissions = self.follows_rabbitmq();
         self.declare_vhost_granting(id, name, needs_permissions).await
     }
 
@@ -190,6 +191,9 @@ impl Broker {
         role: Option<Role>,
     ) -> Answered<()> {
         self.check_unprotected(&name)?;
+        if role.is_some_and(|role| role != Role::Admin) {
+            self.check_other_administrator(&name)?;
+        }
         let password_hash = self.hash_for_admin(password).await?;
         self.change_access(
             id,
@@ -215,6 +219,10 @@ impl Broker {
     ) -> Answered<bool> {
         check_user_name(&name)?;
         self.check_unprotected(&name)?;
+        let loses_password = password_hash.as_ref().is_some_and(|hash| hash.0.is_empty());
+        if loses_password || Role::of_tags(&tags) != Role::Admin {
+            self.check_other_administrator(&name)?;
+        }
         if self.root().machine_version() < MachineVersion::V3 {
             let exists = self
                 .root()
@@ -250,6 +258,12 @@ impl Broker {
         passwords.verify(GUEST, Some(&hash.0), GUEST.as_bytes()).await
     }
 
+    /// Whether this node stands in for RabbitMQ's image, and so has its rules of access.
+    #[must_use]
+    pub fn follows_rabbitmq(&self) -> bool {
+        self.groups().access().logins.follows_rabbitmq
+    }
+
     /// Whether the caller may not change this user. As in RabbitMQ, only the operator changes one with the tag `protected`.
     #[must_use]
     pub fn is_protected(&self, name: &UserName) -> bool {
@@ -259,9 +273,7 @@ impl Broker {
                 .get(name)
                 .is_some_and(|user| user.has_tag("protected"))
         };
-        self.groups().access().logins.follows_rabbitmq
-            && self.user().is_some()
-            && self.groups().look_at_root(has_tag)
+        self.follows_rabbitmq() && self.user().is_some() && self.groups().look_at_root(has_tag)
     }
 
     fn check_unprotected(&self, name: &UserName) -> Result<(), BrokerError> {
@@ -274,13 +286,23 @@ impl Broker {
         }
     }
 
+    /// Keeps the last administrator of a cluster that requires logins, if no operator could add another.
+    fn check_other_administrator(&self, leaving: &UserName) -> Result<(), BrokerError> {
+        let has_operator = self.follows_rabbitmq() || !self.groups().access().secrets.all().is_empty();
+        let is_last = |state: &StateMachine| state.requires_logins() && state.administrators().eq([leaving]);
+        match !has_operator && self.has_role(Role::Admin) && self.groups().look_at_root(is_last) {
+            true => Err(Rejection::AdminRequired.into()),
+            false => Ok(()),
+        }
+    }
+
     /// The handle for an import of definitions. Where permissions bind an administrator, they do not in an import, which could
     /// grant them anyway.
     #[must_use]
     pub fn for_import(&self) -> Self {
         let is_stored_admin =
             self.has_role(Role::Admin) && self.identity().is_some_and(|user| user.is_stored);
-        match self.groups().access().logins.follows_rabbitmq && is_stored_admin {
+        match self.follows_rabbitmq() && is_stored_admin {
             true => self.for_operator(),
             false => self.clone(),
         }
@@ -321,6 +343,7 @@ impl Broker {
     /// Deletes a user. Every node closes that user's connections. Without `guest`, logins are required.
     pub async fn delete_user(&self, id: Option<RequestId>, name: UserName) -> Answered<()> {
         self.check_unprotected(&name)?;
+        self.check_other_administrator(&name)?;
         if name.as_str() == GUEST
             && self
                 .groups()

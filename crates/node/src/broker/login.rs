@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use quorate_core::StateMachine;
 use quorate_core::access::{Role, Secret};
-use quorate_core::ids::{QueueName, Token, UserName, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, Token, UserName, VhostName};
 
 use super::Broker;
-use crate::access::{Credentials, Login};
+use crate::access::{Action, Credentials, Login, has_password};
 use crate::common::caller::{Caller, Principal, Route};
 use crate::common::error::BrokerError;
 use crate::net::memory::Account;
@@ -70,8 +69,7 @@ impl Broker {
         // Discarded: no user has an invalid name.
         let name = UserName::new(self.certificate_name()?).ok()?;
         self.root().refresh().await;
-        let has_password = |state: &StateMachine| Some(state.users().get(&name)?.password_hash.is_some());
-        self.root().consensus.with_state(has_password)
+        (self.root().consensus).with_state(|state| state.users().get(&name).map(|user| has_password(user)))
     }
 
     /// The memory account of this handle's socket.
@@ -106,6 +104,19 @@ impl Broker {
     /// If it has not, or its login does not hold.
     pub fn require_role(&self, role: Role) -> Result<(), BrokerError> {
         self.requester.login().require_role(role)
+    }
+
+    /// Logs a refusal that a gateway has decided, as a refused permission. `lack` names what the caller lacks.
+    pub fn log_refusal(&self, lack: &str) {
+        if let Ok(rights) = self.rights() {
+            rights.log_refusal(lack);
+        }
+    }
+
+    /// Whether the caller may see this exchange. A no is not logged.
+    #[must_use]
+    pub fn may_inspect_exchange(&self, name: &ExchangeName) -> bool {
+        (self.rights()).is_ok_and(|rights| rights.quietly().check(Action::Inspect, name).is_ok())
     }
 
     /// Resolves with the reason when the caller may not use a vhost any more, or not read a queue of it.

@@ -5,14 +5,12 @@
 
 use std::time::Duration;
 
-use quorate_core::access::{AccessChange, GUEST, LoginRule, Role};
+use quorate_core::access::{AccessChange, GUEST, LoginRule, Role, SETUP_PARAMETER_PREFIX};
 use quorate_core::ids::UserName;
 use quorate_core::{MachineVersion, StateMachine};
 
 use super::Broker;
 use crate::common::error::BrokerError;
-
-const PARAMETER_PREFIX: &str = "quorate.setup.";
 
 /// The record of a step has its newest inputs, up to this many.
 const INPUTS_MAX: usize = 32;
@@ -29,6 +27,8 @@ pub enum SetupStep {
     Definitions,
     /// The input has the hash of each file. Only the newest is recorded.
     DefinitionFiles,
+    /// The input has the hash of the label of each definition that is still to be imported. Only the newest is recorded.
+    SkippedDefinitions,
     /// An older release has run the cluster, and has recorded none of its steps. It has one input.
     OlderRelease,
 }
@@ -37,7 +37,7 @@ impl SetupStep {
     /// Whether this global parameter is a part of the record.
     #[must_use]
     pub fn is_parameter(name: &str) -> bool {
-        name.starts_with(PARAMETER_PREFIX)
+        name.starts_with(SETUP_PARAMETER_PREFIX)
     }
 
     fn parameter(self) -> String {
@@ -45,9 +45,10 @@ impl SetupStep {
             Self::FirstUser => "first_user",
             Self::Definitions => "definitions",
             Self::DefinitionFiles => "definition_files",
+            Self::SkippedDefinitions => "skipped_definitions",
             Self::OlderRelease => "older_release",
         };
-        format!("{PARAMETER_PREFIX}{name}")
+        format!("{SETUP_PARAMETER_PREFIX}{name}")
     }
 }
 
@@ -81,7 +82,8 @@ impl Broker {
     /// Makes an input the newest in the [record](Self::setup_record) of a step.
     pub async fn record_setup(&self, step: SetupStep, input: &str) -> Result<(), BrokerError> {
         let mut inputs = self.setup_record(step);
-        inputs.retain(|known| known != input && !matches!(step, SetupStep::DefinitionFiles));
+        let keeps_earlier = !matches!(step, SetupStep::DefinitionFiles | SetupStep::SkippedDefinitions);
+        inputs.retain(|known| keeps_earlier && known != input);
         inputs.push(input.to_owned());
         inputs.drain(..inputs.len().saturating_sub(INPUTS_MAX));
         let (name, json) = (step.parameter(), Some(serde_json::json!(inputs).to_string()));
@@ -93,22 +95,23 @@ impl Broker {
     /// Whether every node requires logins, whatever its settings, as this node knows it.
     #[must_use]
     pub fn cluster_requires_logins(&self) -> bool {
-        self.groups()
-            .look_at_root(|state| state.is_auth_enabled() || state.login_rule() == LoginRule::Required)
+        self.groups().look_at_root(StateMachine::requires_logins)
     }
 
-    /// Whether a user other than `guest` is an administrator, as this node knows it.
+    /// Whether a user other than `guest` is an administrator with a password, as this node knows it.
     #[must_use]
     pub fn has_administrator(&self) -> bool {
-        self.groups().look_at_root(|state| {
-            (state.users().iter()).any(|(name, user)| name.as_str() != GUEST && user.role == Role::Admin)
-        })
+        self.groups()
+            .look_at_root(|state| state.administrators().next().is_some())
     }
 
-    /// Whether this node is starting for the first time after release 0.6.0, whose imports required no logins.
+    /// Whether an import leaves logins optional, as those of release 0.6.0 did. That holds for an import at the start of an upgraded
+    /// node: in the upgrade, and later unless it changes a user.
     #[must_use]
-    pub fn keeps_logins_optional(&self) -> bool {
-        self.is_starting() && self.groups().access().secrets.transition().has_run()
+    pub fn keeps_logins_optional(&self, changes_users: bool) -> bool {
+        let is_upgraded = !self.setup_record(SetupStep::OlderRelease).is_empty();
+        let is_upgrading = self.groups().access().secrets.transition().has_run();
+        self.is_starting() && (is_upgrading || (is_upgraded && !changes_users))
     }
 
     /// Makes every node require logins, at once or by a later change, unless they do.
@@ -159,6 +162,11 @@ impl Broker {
     /// The names of the other members that do not prove now that they have this node's newest secret, or a node certificate.
     pub async fn unproven_members(&self) -> Vec<String> {
         self.root().consensus.unproven_members().await
+    }
+
+    /// Whether a member that runs now cannot end the transition from release 0.6.0.
+    pub async fn has_older_member(&self) -> bool {
+        self.root().consensus.has_older_member().await
     }
 
     /// Waits until a machine version is in force on this node, for at most `within`.

@@ -1,5 +1,7 @@
 //! Applies a definitions file, and reports what it did and what it could not do.
 
+use std::collections::BTreeSet;
+
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use quorate_node::access::without_tokens;
@@ -34,7 +36,14 @@ pub struct Report {
     pub counts: Vec<Counts>,
     /// One line for each definition that was skipped, for each part that has no effect, and for each difference from RabbitMQ.
     pub notes: Vec<String>,
+    /// The names by which the notes call the definitions, such as `queue 'jobs' in vhost '/'`.
+    pub labels: Vec<String>,
+    /// The labels of the definitions of which no part was imported.
+    pub skipped: BTreeSet<String>,
 }
+
+/// Whether to import the definition with this [label](Report::labels).
+pub type Selection<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 /// What happened to the definitions of one kind.
 #[derive(Debug, Default)]
@@ -56,6 +65,8 @@ struct Import<'a> {
     /// It creates the vhosts, and so may get permissions in them.
     caller: &'a Broker,
     is_dry_run: bool,
+    /// None = the whole file.
+    selection: Option<Selection<'a>>,
     planner: Planner,
     report: Report,
 }
@@ -77,8 +88,23 @@ pub fn import(
         true => "import definitions (dry run)",
         false => "import definitions",
     };
-    let import = Box::pin(run(broker, vhost, json, is_dry_run));
+    let import = Box::pin(run(broker, vhost, json, is_dry_run, None));
     Box::pin(broker.audited(change, import))
+}
+
+/// Imports some definitions of a file.
+///
+/// # Errors
+///
+/// As [`import`].
+#[inline(never)]
+pub fn import_selected<'a>(
+    broker: &'a Broker,
+    json: String,
+    selection: Selection<'a>,
+) -> BoxFuture<'a, Result<Report, BrokerError>> {
+    let import = Box::pin(run(broker, VhostName::default(), json, false, Some(selection)));
+    Box::pin(broker.audited("import definitions", import))
 }
 
 async fn run(
@@ -86,6 +112,7 @@ async fn run(
     vhost: VhostName,
     json: String,
     is_dry_run: bool,
+    selection: Option<Selection<'_>>,
 ) -> Result<Report, BrokerError> {
     broker.require_role(Role::Admin)?;
     let (caller, broker) = (broker, &broker.for_import());
@@ -104,12 +131,14 @@ async fn run(
     let planner = Planner {
         topology: Topology::read(broker).await?,
         default_vhost: vhost.clone(),
+        restricts_administrators: broker.follows_rabbitmq(),
         ..Planner::default()
     };
     let mut import = Import {
         broker,
         caller,
         is_dry_run,
+        selection,
         planner,
         report: Report::default(),
     };
@@ -163,7 +192,7 @@ async fn run(
         .map(|it| &it.vhost)
         .chain(file.exchanges.iter().map(|it| &it.vhost))
         .chain(file.bindings.iter().map(|it| &it.vhost));
-    for vhost in in_use.collect::<std::collections::BTreeSet<_>>() {
+    for vhost in in_use.collect::<BTreeSet<_>>() {
         for change in import.planner.standard_exchanges(vhost.as_deref()) {
             // A refusal shows in the definitions that need the exchange.
             let _ = refusal(import.apply(change).await)?;
@@ -251,8 +280,9 @@ impl Import<'_> {
             .iter()
             .filter(|it| self.planner.checked_topic_permission(it).is_err());
         self.planner.withheld = invalid.map(|it| it.user.clone()).collect();
+        let user_label = |user: &User| format!("user '{}'", user.name);
         let mut users = Vec::new();
-        for user in &file.users {
+        for user in file.users.iter().filter(|user| self.selects(&user_label(user))) {
             let hashed = match (
                 user.password.as_deref().filter(|text| !text.is_empty()),
                 UserName::new(&user.name),
@@ -264,10 +294,12 @@ impl Import<'_> {
             };
             users.push((user, hashed));
         }
+        // The last administrator can be demoted only after the next one exists.
+        users.sort_by_key(|(user, _)| Role::of_tags(&user.tags.names()) != Role::Admin);
         self.each(
             "users",
             &users,
-            |(it, _)| format!("user '{}'", it.name),
+            |(user, _)| user_label(user),
             |planner, (user, hashed)| planner.user(user, hashed.clone()?),
         )
         .await?;
@@ -287,7 +319,12 @@ impl Import<'_> {
             .each(
                 "topic_permissions",
                 topics,
-                |it| label(format!("topic permissions of '{}'", it.user), &it.vhost),
+                |it| {
+                    label(
+                        format!("topic permissions of '{}' on '{}'", it.user, it.exchange),
+                        &it.vhost,
+                    )
+                },
                 Planner::topic_permission,
             )
             .await?;
@@ -301,12 +338,19 @@ impl Import<'_> {
             Planner::permission,
         )
         .await?;
-        self.require_logins(file).await
+        match users.is_empty() {
+            true => Ok(()),
+            false => self.require_logins(file).await,
+        }
+    }
+
+    fn selects(&self, label: &str) -> bool {
+        self.selection.is_none_or(|selects| selects(label))
     }
 
     /// A file with users requires logins, unless it has only the `guest` that every new cluster has.
     async fn require_logins(&mut self, file: &File) -> Result<(), BrokerError> {
-        if file.users.is_empty() || self.broker.cluster_requires_logins() {
+        if self.broker.cluster_requires_logins() {
             return Ok(());
         }
         let has_only_guest = file.users.iter().all(|user| user.name == GUEST);
@@ -318,7 +362,9 @@ impl Import<'_> {
         if has_only_guest && is_unrestricted && self.broker.admits_default_guest().await? {
             return Ok(());
         }
-        if self.broker.keeps_logins_optional() {
+        let changes_users = (self.report.counts.iter())
+            .any(|counts| counts.kind == "users" && counts.created + counts.updated > 0);
+        if self.broker.keeps_logins_optional(changes_users) {
             let note =
                 "in an upgrade, the file's users do not make clients need a login; run `quorate auth enable`";
             self.report.notes.push(note.to_owned());
@@ -370,11 +416,16 @@ impl Import<'_> {
         };
         let (mut changes, mut skipped) = (Vec::new(), Vec::new());
         for index in 0..count {
+            tokio::task::consume_budget().await;
+            let name = label(index);
+            if !self.selects(&name) {
+                continue;
+            }
             let planned = plan(&mut self.planner, index);
             let ignored = self.planner.ignored.drain(..).filter(|_| planned.is_ok());
             self.report
                 .notes
-                .extend(ignored.map(|part| without_tokens(&format!("{}: {part}", label(index)))));
+                .extend(ignored.map(|part| without_tokens(&format!("{name}: {part}"))));
             skipped.extend(
                 self.planner
                     .left_out
@@ -385,11 +436,15 @@ impl Import<'_> {
                 Ok(Some(Step::Create(change))) => changes.push((index, false, change)),
                 Ok(Some(Step::Update(change))) => changes.push((index, true, change)),
                 Ok(None) => counts.unchanged += 1,
-                Err(Invalid(problem)) => skipped.push((index, format!("skipped: {problem}"))),
+                Err(Invalid(problem)) => {
+                    self.report.skipped.insert(name.clone());
+                    skipped.push((index, format!("skipped: {problem}")));
+                }
             }
-            tokio::task::consume_budget().await;
+            self.report.labels.push(name);
         }
         let this = &*self;
+        let mut refused = Vec::new();
         let mut results = stream::iter(changes)
             .map(|(index, exists, change)| async move {
                 tokio::task::consume_budget().await;
@@ -400,10 +455,14 @@ impl Import<'_> {
             match refusal(result)? {
                 Ok(()) if exists => counts.updated += 1,
                 Ok(()) => counts.created += 1,
-                Err(Invalid(problem)) => skipped.push((index, format!("skipped: {problem}"))),
+                Err(Invalid(problem)) => {
+                    refused.push(label(index));
+                    skipped.push((index, format!("skipped: {problem}")));
+                }
             }
         }
         drop(results);
+        self.report.skipped.extend(refused);
         counts.skipped = skipped.len() as u64;
         self.report.notes.extend(
             skipped

@@ -30,7 +30,7 @@ use quorate_node::panics;
 
 pub use self::export::{Exported, export};
 pub use self::format::FILE_DEPTH_MAX;
-pub use self::import::{Counts, Report, import};
+pub use self::import::{Counts, Report, Selection, import, import_selected};
 pub use self::offline::reexport;
 
 /// Most notes in a report or an export. One more says how many were left out.

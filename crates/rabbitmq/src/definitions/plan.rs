@@ -57,6 +57,8 @@ pub(super) struct Planner {
     pub(super) topology: Topology,
     /// For definitions that name no vhost.
     pub(super) default_vhost: VhostName,
+    /// Permissions bind an administrator too, as in RabbitMQ.
+    pub(super) restricts_administrators: bool,
     /// The parts of the last definition that have no effect.
     pub(super) ignored: Vec<String>,
     /// The parts of the last definition that affect messages or access, and cannot be imported.

@@ -53,6 +53,7 @@ impl Planner {
         };
         check_permissions(&permissions)?;
         if self.existing_user(&name)?.role == Role::Admin
+            && !self.restricts_administrators
             && permissions.patterns().iter().any(|(_, pattern)| *pattern != ".*")
         {
             self.ignored

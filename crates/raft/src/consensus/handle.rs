@@ -106,6 +106,12 @@ impl Consensus {
         Box::pin(self.inner.membership.unproven())
     }
 
+    /// Whether a member that answers now cannot end the [transition](crate::Transition).
+    #[inline(never)]
+    pub fn has_older_member(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.inner.membership.has_older_member())
+    }
+
     /// This node's clock.
     #[must_use]
     pub fn clock(&self) -> &Clock {

@@ -299,15 +299,24 @@ async fn a_listener_keeps_to_its_ciphers_and_its_depth() -> Result<()> {
         files.path("deep.pem"),
         [leaf.pem(), middle.pem(), root.pem()].concat(),
     )?;
+    fs::write(files.path("both.pem"), [root.pem(), middle.pem()].concat())?;
     fs::write(files.path("deep.key"), key.serialize_pem())?;
     let [cert, key, ca] = ["localhost.pem", "localhost.key", "root.pem"].map(|name| files.path(name));
     let listener = format!(
         "listeners.ssl.1 = {port}\nssl_options.verify = verify_peer\nssl_options.certfile = {cert}\n\
          ssl_options.keyfile = {key}\nssl_options.cacertfile = {ca}"
     );
+    let with_both = |depth| {
+        format!(
+            "depth = {depth}\nssl_options.cacertfile = {}",
+            files.path("both.pem")
+        )
+    };
     for (option, is_served) in [
         ("depth = 1", true),
         ("depth = 0", false),
+        (&with_both(1), true),
+        (&with_both(0), false),
         ("versions.1 = tlsv1.2", true),
         // The node's key is not RSA.
         ("ciphers.1 = ECDHE-RSA-AES256-GCM-SHA384", false),
@@ -340,5 +349,68 @@ async fn the_health_port_is_no_way_around_restricted_metrics() -> Result<()> {
             expected
         );
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_first_start_leaves_the_users_to_the_next() -> Result<()> {
+    let mut node = DropIn::new()?;
+    let unusable = json!({ "users": [{ "name": "old", "password_hash": "AAAA", "tags": "" }] });
+    fs::write(node.dir.path().join("all.json"), unusable.to_string())?;
+    assert!(!node.start("load_definitions = all.json").await?);
+    assert!(
+        node.start("default_user = shop\ndefault_pass = secret").await?,
+        "{}",
+        node.log()?
+    );
+    node.amqp("shop:secret").await?;
+
+    // The administrator of the file may come after the user whom it replaces.
+    let users = [("shop", "management"), ("admin", "administrator")];
+    let users = users.map(|(name, tags)| json!({ "name": name, "password": "secret", "tags": tags }));
+    fs::write(
+        node.dir.path().join("all.json"),
+        json!({ "users": users }).to_string(),
+    )?;
+    assert!(
+        node.start("load_definitions = all.json").await?,
+        "{}",
+        node.log()?
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_tag_is_logged_and_an_allowed_list_is_not() -> Result<()> {
+    let (mut node, web) = (DropIn::new()?, free_port()?);
+    assert!(
+        node.start(&format!("management.tcp.port = {web}")).await?,
+        "{}",
+        node.log()?
+    );
+    node.tool(0, "rabbitmqctl add_user app secret")?;
+    node.tool(0, "rabbitmqctl set_user_tags app management")?;
+    node.tool(0, "rabbitmqctl set_permissions app ^own ^own ^own")?;
+    for (request, expected) in [
+        ("GET /api/exchanges", 200),
+        ("GET /api/connections/username/app", 200),
+        ("GET /api/connections/username/guest", 401),
+        ("GET /api/policies/%2F/any", 401),
+        ("PUT /api/feature-flags/stream_queue/enable", 401),
+    ] {
+        assert_eq!(
+            status(web, request, "app:secret", "").await?,
+            expected,
+            "{request}"
+        );
+    }
+    timeout(PATIENCE, async {
+        while !node.log()?.contains("needs one of the tags administrator") {
+            tokio::task::yield_now().await;
+        }
+        anyhow::Ok(())
+    })
+    .await??;
+    assert!(!node.log()?.contains("amq.default"), "{}", node.log()?);
     Ok(())
 }

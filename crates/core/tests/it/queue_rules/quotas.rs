@@ -10,7 +10,7 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, Timestamp, UserName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::quota::{Quota, QuotaOwner};
-use quorate_core::{Meta, StateMachine, invariants};
+use quorate_core::{Meta, StateMachine, invariants, limits};
 
 use crate::log::{Log, SESSION, message};
 use crate::support;
@@ -163,4 +163,21 @@ impl Random {
             _ => Command::Publish(self.publish()),
         }
     }
+}
+
+#[test]
+fn the_record_of_the_set_up_has_room_beyond_the_parameters_of_clients() {
+    let set = |name: String| {
+        let json = Some("1".to_owned());
+        Command::ChangeAccess(Box::new(AccessChange::SetParameter { name, json }))
+    };
+    let mut log = Log::new();
+    for number in 0..limits::PARAMETERS_MAX {
+        crate::support::apply(&mut log.broker, log.now, set(number.to_string()));
+    }
+    assert!(log.outcome(set("more".to_owned())).is_err());
+    log.run(set(format!(
+        "{}step",
+        quorate_core::access::SETUP_PARAMETER_PREFIX
+    )));
 }

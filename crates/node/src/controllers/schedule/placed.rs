@@ -29,7 +29,7 @@ pub(crate) fn is_schedule_placed(groups: &RaftGroups, schedule: &Schedule) -> bo
 }
 
 fn root_knows_occurrence(groups: &RaftGroups, schedule: &Schedule) -> bool {
-    let id = Requester::for_peer(groups, schedule.into())
+    let id = Requester::for_peer(groups, groups.access().caller_of(schedule))
         .login()
         .scoped_request(occurrence_id(groups, schedule));
     groups.look_at_root(|state| state.knows_request(id))

@@ -239,7 +239,8 @@ impl Scheduler {
         else {
             return Ok(ScheduleChange::Advance(step));
         };
-        let owner = Requester::for_peer(self.root.groups(), schedule.into());
+        let access = self.root.groups().access();
+        let owner = Requester::for_peer(self.root.groups(), access.caller_of(schedule));
         match publish_placed_occurrence(
             &owner,
             Some(occurrence_id(self.root.groups(), schedule)),
@@ -257,6 +258,11 @@ impl Scheduler {
             Err(error @ BrokerError::Overloaded) => Err(error),
             Err(error) if error.reason().class() == Class::Unavailable => Err(error),
             Err(error) if error.may_have_applied() => Err(error),
+            Err(error @ BrokerError::LoginRefused(_))
+                if schedule.owner.is_none() && access.may_yet_admit_anonymous() =>
+            {
+                Err(error)
+            }
             Err(error) => {
                 let attempt = Some(Attempt {
                     planned,
