@@ -378,10 +378,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=55 {
+        for number in 1..=56 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I56"), None);
+        assert_eq!(promise("I57"), None);
     }
 
     #[test]
