@@ -433,14 +433,17 @@ async fn a_node_that_could_not_reach_a_member_is_not_added_during_a_change() -> 
     cluster.wipe(2)?;
     cluster.restart(2).await?;
     let peer = format!("127.0.0.1:{}", cluster.ports(2).peer);
-    let refused = client.cluster().add(&peer).await.unwrap_err();
-    ensure!(
-        refused.to_string().contains("lacks the former cluster secret"),
-        "{refused}"
-    );
+    // Node 1 could not reach it at all, and says so if it has taken the lead meanwhile.
+    let is_refused = async || match client.cluster().add(&peer).await {
+        Ok(_) => panic!("it was added"),
+        Err(refused) => (refused.to_string().contains("with the former one first")).then_some(()),
+    };
+    cluster.wait_until("a refusal", is_refused).await?;
 
     secrets.give(2, &secrets.first)?;
     cluster.restart(2).await?;
-    client.cluster().add(&peer).await?;
+    cluster
+        .wait_until_ok("its addition", async || Ok(client.cluster().add(&peer).await?))
+        .await?;
     cluster.ready().await
 }

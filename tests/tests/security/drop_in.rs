@@ -57,16 +57,7 @@ impl DropIn {
             self.dir.path().join("rabbitmq.conf"),
             format!("{listeners}\n{conf}"),
         )?;
-        let log = File::create(self.dir.path().join("log"))?;
-        let mut serve = self.command()?;
-        serve
-            .args(["serve", "--standalone", "--rabbitmq-defaults"])
-            .env(THREADS_VARIABLE, threads_of(0).to_string())
-            .arg(format!("--client-port={}", self.ports.client))
-            .arg(format!("--peer-port={}", self.ports.peer))
-            .arg(format!("--http-port={}", self.ports.http))
-            .arg(format!("--die-with-parent={}", std::process::id()));
-        self.process = Some(serve.stdout(log.try_clone()?).stderr(log).spawn()?);
+        self.spawn("--rabbitmq-defaults")?;
         let decided = async {
             while !self.log()?.contains("Server startup complete") {
                 if self.process.as_mut().unwrap().try_wait()?.is_some() {
@@ -77,6 +68,20 @@ impl DropIn {
             Ok(true)
         };
         tokio::time::timeout(PATIENCE, decided).await?
+    }
+
+    fn spawn(&mut self, flag: &str) -> Result<()> {
+        let log = File::create(self.dir.path().join("log"))?;
+        let mut serve = self.command()?;
+        serve
+            .args(["serve", "--standalone", flag])
+            .env(THREADS_VARIABLE, threads_of(0).to_string())
+            .arg(format!("--client-port={}", self.ports.client))
+            .arg(format!("--peer-port={}", self.ports.peer))
+            .arg(format!("--http-port={}", self.ports.http))
+            .arg(format!("--die-with-parent={}", std::process::id()));
+        self.process = Some(serve.stdout(log.try_clone()?).stderr(log).spawn()?);
+        Ok(())
     }
 
     fn kill(&mut self) {

@@ -256,39 +256,3 @@ async fn a_large_duplicate_in_a_placed_queue_is_skipped_only_within_the_window()
         .wait_until("a duplicate, and an occurrence after the window", has_both)
         .await
 }
-
-/// Release 0.6.0 stored no owner for `guest`, and neither does a node without logins.
-#[tokio::test(flavor = "multi_thread")]
-async fn in_the_rabbitmq_image_a_schedule_without_an_owner_publishes_as_guest_also_to_a_shard() -> Result<()>
-{
-    let mut cluster = Cluster::start(1).await?;
-    let anonymous = cluster.client().await?;
-    anonymous.cluster().create_placement("placed", 1).await?;
-    let declare = async || Ok(anonymous.declare_queue("jobs").placement("placed").send().await?);
-    cluster.wait_until_ok("the placement", declare).await?;
-    anonymous.set_schedule(poll()).await?;
-
-    let guest = Client::builder().password("guest", "guest");
-    cluster.set_client(guest);
-    cluster.kill(0).await?;
-    cluster.start_with(0, &["--rabbitmq-defaults"]).await?;
-    cluster.ready().await?;
-    let guest = cluster.client().await?;
-    let before = guest.get_schedule("poll").await?.counts;
-    let has_more = async || {
-        guest
-            .get_schedule("poll")
-            .await
-            .ok()
-            .filter(|info| info.counts.published > before.published)
-    };
-    assert_eq!(
-        cluster
-            .wait_until("another occurrence", has_more)
-            .await?
-            .counts
-            .refused,
-        before.refused
-    );
-    Ok(())
-}

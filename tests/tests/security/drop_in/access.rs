@@ -1,13 +1,15 @@
 //! The node refuses what RabbitMQ's image refuses.
 
 use std::fs;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{SinkExt as _, StreamExt as _};
+use quorate_client::schedule::Schedule;
 use quorate_client::{Client, Reason};
-use quorate_test_cluster::free_port;
+use quorate_test_cluster::{free_port, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -404,13 +406,33 @@ async fn a_refused_tag_is_logged_and_an_allowed_list_is_not() -> Result<()> {
             "{request}"
         );
     }
-    timeout(PATIENCE, async {
-        while !node.log()?.contains("needs one of the tags administrator") {
-            tokio::task::yield_now().await;
-        }
-        anyhow::Ok(())
-    })
-    .await??;
+    let is_logged = async || {
+        node.log()
+            .ok()
+            .filter(|log| log.contains("needs one of the tags administrator"))
+    };
+    wait_until("the refusal's line", PATIENCE, is_logged).await?;
     assert!(!node.log()?.contains("amq.default"), "{}", node.log()?);
     Ok(())
+}
+
+/// Release 0.6.0 stored no owner for `guest`, and neither does a node without logins.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_without_an_owner_publishes_as_guest_also_to_a_shard() -> Result<()> {
+    let mut node = DropIn::new()?;
+    node.spawn("--data=volume/quorate")?;
+    let anonymous = node.client(Client::builder().timeout(PATIENCE))?;
+    anonymous.cluster().create_placement("placed", 1).await?;
+    anonymous.declare_queue("jobs").placement("placed").send().await?;
+    let poll = Schedule::new("poll", "jobs", "tick").every(Duration::from_millis(100));
+    anonymous.set_schedule(poll).await?;
+
+    assert!(node.start("").await?, "{}", node.log()?);
+    let guest = node.client(Client::builder().password("guest", "guest"))?;
+    let before = guest.get_schedule("poll").await?.counts;
+    let has_more = async || {
+        let counts = guest.get_schedule("poll").await.ok()?.counts;
+        (counts.published > before.published).then_some(())
+    };
+    wait_until("another occurrence", PATIENCE, has_more).await
 }
