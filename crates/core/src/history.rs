@@ -163,10 +163,6 @@ impl Record {
     }
 }
 
-/// The former name of [`DeathRecords`].
-#[deprecated(note = "use `DeathRecords`")]
-pub type History = DeathRecords;
-
 impl DeathRecords {
     /// The message leaves a queue with these settings.
     pub(crate) fn add_death(

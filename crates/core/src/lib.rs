@@ -171,7 +171,3 @@ pub use view::{
     SessionView, Totals,
 };
 pub use wall_time::WallOffset;
-
-/// The former name of [`StateMachine`].
-#[deprecated(note = "use `StateMachine`")]
-pub type Broker = StateMachine;

@@ -95,8 +95,6 @@ pub mod types {
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
     pub use quorate_core::fork::{Fork, StoredMessage};
-    #[expect(deprecated, reason = "the alias stays")]
-    pub use quorate_core::history::History;
     pub use quorate_core::history::{Death, DeathRecords, LeaseDetails, Route};
     pub use quorate_core::ids::{
         ClientId, ConsumerId, ExchangeName, IssuerName, MessageId, Millis, NodeId, ParseError, PlacementName,

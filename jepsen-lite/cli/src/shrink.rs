@@ -39,8 +39,6 @@ pub(crate) struct Options {
     /// On processes or containers: how many of those runs must fail for the candidate to count as failing.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     of_which: u32,
-    #[command(flatten)]
-    _deprecated: crate::sim::Deprecated,
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict> {

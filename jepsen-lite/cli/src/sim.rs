@@ -64,19 +64,9 @@ pub(crate) struct Options {
     /// Writes every event to `trace.txt` and the nodes' log lines to `log.txt` in the run directory, and keeps all runs.
     #[arg(long)]
     trace: bool,
-    #[command(flatten)]
-    _deprecated: Deprecated,
     /// Prints one line of JSON per run, and nothing else, on standard output.
     #[arg(long)]
     json: bool,
-}
-
-// Flags of released versions that are still accepted.
-#[derive(clap::Args, Clone, Debug)]
-pub(crate) struct Deprecated {
-    /// Deprecated, and without effect: a restarted leader cannot resume without an election.
-    #[arg(long = "restore-leader")]
-    _restore_leader: bool,
 }
 
 /// Length of a load that a seed draws.
