@@ -169,10 +169,25 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// An empty broker.
+    /// An empty broker under the newest rules.
     #[must_use]
     pub fn new() -> Self {
-        Self::default()
+        Self::at(MachineVersion::NEWEST)
+    }
+
+    /// The broker before the first entry of a log. That is under version 1, because only an entry changes the rules.
+    #[must_use]
+    pub fn before_log() -> Self {
+        Self::at(MachineVersion::V1)
+    }
+
+    /// An empty broker under the rules of a version.
+    #[must_use]
+    pub fn at(version: MachineVersion) -> Self {
+        Self {
+            version,
+            ..Self::default()
+        }
     }
 
     /// [Applies](Self::apply) the entry at this index, and tells the bodies of its contents from their properties.

@@ -177,10 +177,6 @@ struct Position {
     membership: StoredMembership,
 }
 
-/// The former name of [`MachineAdapter`].
-#[deprecated(note = "use `MachineAdapter`")]
-pub type StateMachine = MachineAdapter;
-
 impl MachineAdapter {
     /// An empty state over an open store.
     #[must_use]
@@ -188,7 +184,7 @@ impl MachineAdapter {
         let shared = Shared {
             node_id,
             store,
-            broker: StateLock::new(quorate_core::StateMachine::new()),
+            broker: StateLock::new(quorate_core::StateMachine::before_log()),
             runtime: tokio::runtime::Handle::current(),
             position: Mutex::default(),
             observer,

@@ -746,7 +746,7 @@ mod tests {
     /// A message to a thousand queues would else have its headers a thousand times.
     #[test]
     fn the_copies_of_a_message_have_one_address_after_a_restore_too() {
-        let mut broker = StateMachine::new();
+        let mut broker = StateMachine::before_log();
         let exchange = ExchangeName::new("all").unwrap();
         let kind = ExchangeKind::Fanout;
         let settings = ExchangeSettingsPatch::default();

@@ -11,21 +11,18 @@ use quorate_core::ids::{
     ConsumerId, ExchangeName, Incarnation, Millis, NodeId, QueueName, SessionId, Timestamp,
 };
 use quorate_core::outcome::Reply;
-use quorate_core::{Applied, MachineVersion, QueueCounts, StateMachine};
+use quorate_core::{Applied, QueueCounts, StateMachine};
 
 use crate::support::{self, deliveries};
 
 #[test]
 fn of_ten_prefetched_messages_only_the_one_that_crashes_its_worker_dies() {
-    for (to, attempts) in
-        (1..=6).flat_map(|attempts| [(MachineVersion::V2, attempts), (MachineVersion::V3, attempts)])
-    {
+    for attempts in 1..=6 {
         for poison in [0, 4, 9] {
             let mut log = Log::with_jobs(SettingsPatch {
                 deliveries_max: Some(attempts),
                 ..SettingsPatch::default()
             });
-            log.apply(Command::Upgrade { to });
             log.publish(vec![NewMessage::default(); 25]);
             let mut crashes = 0;
             // A worker that acks nothing of a batch before it has run all of it.
@@ -185,9 +182,6 @@ impl Log {
             broker: StateMachine::new(),
             now: 1,
         };
-        log.apply(Command::Upgrade {
-            to: MachineVersion::V2,
-        });
         log.apply(Command::DeclareQueue {
             name: queue("jobs"),
             settings: Box::new(settings),

@@ -50,7 +50,7 @@ const V4: MachineVersion = MachineVersion::V4;
 const V5: MachineVersion = MachineVersion::V5;
 const V6: MachineVersion = MachineVersion::V6;
 /// The newest version that a release has.
-const RELEASED: MachineVersion = V6;
+pub(crate) const RELEASED: MachineVersion = V6;
 
 fn exchange(name: &str) -> ExchangeName {
     ExchangeName::new(name).unwrap()
@@ -821,7 +821,7 @@ fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
         let define = on.next_define(&root.definitions(shard).unwrap()).unwrap();
         Command::Define(define.into())
     };
-    let adds = define(&StateMachine::new(), &root);
+    let adds = define(&StateMachine::before_log(), &root);
     assert_eq!(adds.machine_version(), V3);
     let defined = replay([upgraded.clone(), entry(vec![adds.clone()])]);
     assert!(defined.probe_route(&exchange("x"), "key").0);
@@ -1777,7 +1777,7 @@ fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
     // The two versions hash an entry differently, so the hash shows which one applied it.
     let hash_after = |command| {
         let meta = Batch::decode(entry(V2)).unwrap().meta(1);
-        let mut broker = StateMachine::new();
+        let mut broker = StateMachine::before_log();
         broker.apply(meta, &[Request { id: None, command }], &[]);
         let first = broker.state_hash();
         broker.apply(quorate_core::Meta { index: 2, ..meta }, &[upgrade(V1)], &[]);
@@ -1807,7 +1807,7 @@ fn upgrade(to: MachineVersion) -> Request {
 }
 
 fn replay(log: impl IntoIterator<Item = Bytes>) -> StateMachine {
-    let mut broker = StateMachine::new();
+    let mut broker = StateMachine::before_log();
     for (entry, index) in log.into_iter().zip(1..) {
         let batch = Batch::decode(entry).unwrap();
         broker.apply_batch(index, &batch);
@@ -1830,7 +1830,7 @@ pub(crate) fn check_kept_snapshot(name: &str, broker: &StateMachine, version: Ma
 
 #[test]
 fn a_snapshot_that_cannot_be_restored_says_why() {
-    let bytes = write(&StateMachine::new());
+    let bytes = write(&StateMachine::before_log());
     let restore = |bytes: &[u8]| StateMachine::restore([Ok::<_, std::io::Error>(bytes.to_vec())].into_iter());
     assert!(restore(&bytes).is_ok());
     assert_matches!(restore(&[]), Err(RestoreError::Truncated));
@@ -1856,7 +1856,10 @@ fn a_sink_that_fails_ends_the_writing() {
         pieces += 1;
         Err("full")
     };
-    assert_eq!(StateMachine::new().snapshot().write(&mut sink), Err("full"));
+    assert_eq!(
+        StateMachine::before_log().snapshot().write(&mut sink),
+        Err("full")
+    );
     assert_eq!(pieces, 1);
 }
 
@@ -2157,7 +2160,7 @@ proptest! {
             let _ = batch::content(&bytes, number);
         }
         if let Ok(decoded) = Batch::decode(bytes) {
-            let mut broker = StateMachine::new();
+            let mut broker = StateMachine::before_log();
             broker.apply(decoded.meta(1), &decoded.requests, &decoded.content_lengths());
         }
     }

@@ -153,7 +153,12 @@ fn a_purge_takes_what_it_names_from_among_any_number_of_others() {
         let purged = apply(&mut broker, at, Command::PurgeQueue { name: jobs(), states });
         assert_eq!(*done(&purged), Ok(Reply::Purged { count: dead as u64 }));
         let is_drop = |effect: &&Effect| matches!(effect, Effect::ContentDropped { .. });
-        assert_eq!(purged.effects.iter().filter(is_drop).count(), dead);
+        // An entry drops the contents of 1,024 of them.
+        let next = apply(&mut broker, at, Command::Tick);
+        assert_eq!(
+            purged.effects.iter().chain(&next.effects).filter(is_drop).count(),
+            dead
+        );
         let counts = broker.queue(&jobs()).unwrap().counts;
         assert_eq!((counts.ready, counts.dead), (u64::from(count) - dead as u64, 0));
     }

@@ -1,4 +1,4 @@
-//! Golden scripts that specify the broker's behaviour: `tests/scripts/<topic>/<claim>`.
+//! Golden scripts that specify the broker's behaviour under the newest machine version: `tests/scripts/<topic>/<claim>`.
 //!
 //! A script is a list of commands and, below `---`, their results, with prose in between. `UPDATE_GOLDENFILES=1`
 //! regenerates the results: review the diff before you commit it.
@@ -29,7 +29,6 @@
 //! | `trim` QUEUE OFFSET, `pack` QUEUE from= count= | the leader's step, also for fewer messages than it would pack |
 //! | `claim`, `store` QUEUE READER SESSION OFFSET, `reset` QUEUE READER OFFSET, `forget` QUEUE READER, `readers` QUEUE | stored offsets; the offset of a claim is its start. A change by `user=NAME [key=N]` lacks the permission to configure, unless it has `configure=1` |
 //! | `read` QUEUE [from= since=] | a stream or a history; from: `first`, `last`, `next` or an offset |
-//! | `upgrade` | from machine version 1 to the newest |
 //! | `failover` | a new leadership begins |
 //! | `tick` [SPAN] | advances time and applies an entry |
 //! | `wait` SPAN | advances time |
@@ -74,7 +73,9 @@ use quorate_core::schedule::{
 use quorate_core::stream::{
     Chunk, Extent, KeptMessage, Pack, ReaderCaller, ReaderChange, Run, Start, encode_block,
 };
-use quorate_core::{MachineVersion, Meta, Repeated, StateMachine, invariants};
+use quorate_core::{Meta, Repeated, StateMachine, invariants};
+
+use crate::properties::random_log;
 
 /// A test for each topic, and one that no topic is left out.
 macro_rules! topics {
@@ -117,6 +118,19 @@ fn run_all(topic: &str) {
     assert!(failed.is_empty(), "{topic}: {failed:?}");
 }
 
+/// The name and the log of each script.
+pub(crate) fn logs() -> Vec<(String, Vec<random_log::Entry>)> {
+    let mut logs = Vec::new();
+    for topic in names(&scripts()) {
+        for name in names(&scripts().join(&topic)) {
+            let mut script = Script::new();
+            goldenscript::run(&mut script, scripts().join(&topic).join(&name)).unwrap();
+            logs.push((format!("{topic}/{name}"), script.log));
+        }
+    }
+    logs
+}
+
 fn scripts() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts")
 }
@@ -137,6 +151,7 @@ const START: Timestamp = Timestamp(1_700_000_000_000);
 
 struct Script {
     broker: StateMachine,
+    log: Vec<random_log::Entry>,
     index: u64,
     now: Timestamp,
     routing_fields: BTreeMap<MessageId, String>,
@@ -172,6 +187,7 @@ impl Script {
     fn new() -> Self {
         Self {
             broker: StateMachine::new(),
+            log: Vec::new(),
             index: 0,
             now: START,
             routing_fields: BTreeMap::new(),
@@ -199,6 +215,11 @@ impl Script {
             digest: self.index,
         };
         let applied = self.broker.apply(meta, &entry.requests, &entry.contents);
+        self.log.push(random_log::Entry {
+            meta,
+            requests: entry.requests.clone(),
+            contents: entry.contents,
+        });
         let events = applied.events.into_iter();
         self.events
             .extend(events.map(|event| (meta.index, meta.at, event)));
@@ -1005,9 +1026,6 @@ impl Script {
             "purge" => Command::PurgeQueue {
                 name: queue(&mut args)?,
                 states: purge_states(&mut args)?,
-            },
-            "upgrade" => Command::Upgrade {
-                to: MachineVersion::NEWEST,
             },
             "failover" => Command::BeginLeadership,
             "trim" => Command::TrimStream {

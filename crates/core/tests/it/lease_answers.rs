@@ -1,4 +1,4 @@
-//! From machine version 2 on, the response to a lease request fits the default message limit of gRPC libraries.
+//! The response to a lease request fits the default message limit of gRPC libraries.
 
 use std::assert_matches;
 
@@ -12,7 +12,7 @@ const KIB: u32 = 1 << 10;
 
 #[test]
 fn an_answer_ends_before_it_passes_4_mib_and_a_larger_message_comes_alone() {
-    let mut broker = with_queue(MachineVersion::V2);
+    let mut broker = with_queue(MachineVersion::NEWEST);
     publish(
         &mut broker,
         &[[64 * KIB; 70].as_slice(), &[5_000 * KIB, 1]].concat(),
@@ -22,14 +22,14 @@ fn an_answer_ends_before_it_passes_4_mib_and_a_larger_message_comes_alone() {
 
 #[test]
 fn small_messages_are_limited_by_their_count_only() {
-    let mut broker = with_queue(MachineVersion::V2);
+    let mut broker = with_queue(MachineVersion::NEWEST);
     publish(&mut broker, &[KIB; 1_200]);
     assert_eq!(lease(&mut broker), 1_000);
 }
 
 #[test]
 fn a_lease_that_waits_has_the_same_limit() {
-    let mut broker = with_queue(MachineVersion::V2);
+    let mut broker = with_queue(MachineVersion::NEWEST);
     let id = RequestId {
         client: ClientId(1),
         sequence: 1,
@@ -52,9 +52,8 @@ fn queue() -> QueueName {
     QueueName::new("jobs").unwrap()
 }
 
-fn with_queue(to: MachineVersion) -> StateMachine {
-    let mut broker = StateMachine::new();
-    apply(&mut broker, None, Command::Upgrade { to }, &[]);
+fn with_queue(version: MachineVersion) -> StateMachine {
+    let mut broker = StateMachine::at(version);
     let (name, settings) = (queue(), SettingsPatch::default());
     apply(
         &mut broker,

@@ -40,7 +40,7 @@ impl Log {
 
     pub(crate) fn at(to: MachineVersion) -> Self {
         let mut log = Self {
-            broker: StateMachine::new(),
+            broker: StateMachine::before_log(),
             now: 1_000,
             contents: BTreeMap::new(),
         };

@@ -12,6 +12,7 @@ mod placements;
 mod properties;
 mod quantum;
 mod queue_rules;
+mod recorded_logs;
 mod routing;
 mod streams;
 mod support;

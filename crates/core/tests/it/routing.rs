@@ -246,7 +246,8 @@ fn an_entry_copies_a_bounded_number_of_dead_letters() {
     };
     let settlements = leased.iter().map(reject).collect();
     apply(&mut broker, START, vec![Command::Settle { settlements }]);
-    let gone = limits::COPIES_PER_ENTRY.div_ceil(QUEUES);
+    // Following a binding counts as an eighth of a copy.
+    let gone = limits::COPIES_PER_ENTRY.div_ceil(QUEUES + QUEUES / 8);
     let counts = broker.queue(&jobs).unwrap().counts;
     assert_eq!(counts.dead_lettered, gone as u64);
     assert_eq!(counts.dead_letter_backlog, (LETTERS - gone) as u64);

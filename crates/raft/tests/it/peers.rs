@@ -134,7 +134,7 @@ async fn a_snapshot_that_is_not_what_was_sent_is_not_installed() {
     let before = node.status();
     let empty = {
         let mut image = Vec::new();
-        let view = quorate_core::StateMachine::new().snapshot();
+        let view = quorate_core::StateMachine::before_log().snapshot();
         view.write(&mut |piece: &[u8]| {
             image.extend_from_slice(piece);
             Ok::<_, std::convert::Infallible>(())

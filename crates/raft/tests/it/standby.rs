@@ -96,7 +96,7 @@ async fn a_shard_on_a_standby_takes_no_definitions_that_its_root_lacks() {
         id: leader.node_id(),
         revision: 1,
     });
-    let (mut ahead, at) = (StateMachine::new(), Timestamp(1_000));
+    let (mut ahead, at) = (StateMachine::before_log(), Timestamp(1_000));
     let requests = [create, raise.clone()].map(|command| Request { id: None, command });
     ahead.apply(
         Meta {

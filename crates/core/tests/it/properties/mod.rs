@@ -9,7 +9,7 @@
 //! - [replayed](snapshots), also in another process and from a snapshot at each entry: all must reach the same state;
 //! - checked against the [guarantees](promises), using only outcomes, effects and events.
 //!
-//! [Streams and histories](streams) need machine version 5, and have random logs and a model of their own. So do
+//! All of that runs under the newest machine version. [Streams and histories](streams) have random logs and a model of their own. So do
 //! [stored offsets](readers).
 //!
 //! A failure message starts with the jepsen-lite invariant that was violated.
@@ -23,7 +23,7 @@ mod model;
 mod observer;
 mod occurrences;
 mod promises;
-mod random_log;
+pub(crate) mod random_log;
 mod random_schedules;
 mod readers;
 mod side_by_side;

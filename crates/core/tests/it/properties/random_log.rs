@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::sample::select;
-use quorate_core::MachineVersion;
+use proptest::strategy::ValueTree as _;
+use proptest::test_runner::TestRunner;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::{
     Binding, Command, DEDUP_CANCEL_HEADER, DedupMode, Destination, ExchangeKind, ExchangeSettingsPatch,
     HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector,
-    SettingsPatch, Settlement, Target, Verdict,
+    SettingsPatch, Settlement, StoredFields, Target, Verdict,
 };
 use quorate_core::effect::Effect;
 use quorate_core::ids::{
@@ -102,24 +103,13 @@ enum Planned {
     Schedule(PlannedChange),
     /// With the grant of the n-th last lease as passed on.
     LinkCredit(SessionId, ConsumerId, prop::sample::Index, u32),
+    /// The leader's step for the first queue whose dead letters wait for it.
+    RouteLetters,
 }
 
 pub(crate) fn plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
-    let upgrade = || {
-        at_once([Planned::Command(
-            Command::Upgrade {
-                to: MachineVersion::V3,
-            }
-            .into(),
-        )])
-    };
     let entries = prop::collection::vec(planned_entry(planned()), 1..80);
-    let general = (
-        prop::option::weighted(0.3, Just(upgrade())),
-        setting_up(),
-        entries,
-    )
-        .prop_map(|(upgrade, first, rest)| upgrade.into_iter().chain([first]).chain(rest).collect());
+    let general = (setting_up(), entries).prop_map(|(first, rest)| [vec![first], rest].concat());
     let entries = prop_oneof![
         4 => planned_entry(planned()),
         5 => planned_entry(planned_for_busy_queue()),
@@ -131,11 +121,36 @@ pub(crate) fn plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
         crash(),
         prop::collection::vec(entries, 1..60),
     )
-        .prop_map(move |(queue, first, consumer, rest)| {
-            [vec![upgrade(), queue, first, consumer], rest].concat()
-        });
+        .prop_map(|(queue, first, consumer, rest)| [vec![queue, first, consumer], rest].concat());
     // Boxed here and below, because the nested value trees would overflow the stack of a test.
-    prop_oneof![3 => general.boxed(), 1 => busy.boxed()]
+    prop_oneof![6 => general.boxed(), 2 => busy.boxed(), 1 => plan_of_dead_letters().boxed()]
+}
+
+/// One queue rejects many messages, while its dead-letter exchange and the bindings change.
+fn plan_of_dead_letters() -> impl Strategy<Value = Vec<PlannedEntry>> {
+    let as_planned = |command: Command| Planned::Command(command.into());
+    let update = letters().prop_map(|settings| Command::UpdateQueue {
+        name: busy(),
+        settings: Box::new(settings),
+    });
+    let pull = Command::Lease {
+        queue: busy(),
+        count_max: 3,
+        lease: None,
+        wait: Millis(0),
+        node: NodeId(1),
+    };
+    let reason = String::new();
+    let reject = (any::<prop::sample::Index>(), Just(Verdict::DeadLetter { reason }));
+    let step = prop_oneof![
+        3 => publish().prop_map(|(_, messages)| Planned::Publish { target: Target::Queue(busy()), messages }),
+        4 => prop_oneof![update, Just(pull), binding().prop_map(Command::Bind)].prop_map(as_planned).boxed(),
+        3 => prop::collection::vec(reject, 1..4).prop_map(Planned::Settle),
+        2 => Just(Planned::RouteLetters),
+        2 => planned().boxed(),
+    ];
+    let entries = prop::collection::vec(planned_entry(step), 20..80);
+    (setting_up(), entries).prop_map(|(first, rest)| [vec![first], rest].concat())
 }
 
 /// As [`plan`], but some logs have queues that replace by dedup id, and some have link credit and annotations.
@@ -162,12 +177,9 @@ fn plan_of_amqp_1() -> impl Strategy<Value = Vec<PlannedEntry>> {
     let entries = prop_oneof![15 => planned_entry(planned), 1 => crash()];
     let consumes = prop::collection::vec(consume(), 4);
     (setting_up(), consumes, prop::collection::vec(entries, 1..80)).prop_map(|(first, consumes, rest)| {
-        let upgrade = Command::Upgrade {
-            to: MachineVersion::V3,
-        };
         let planned = |command: Command| Planned::Command(command.into());
         let consumes = at_once(consumes.into_iter().map(planned));
-        [vec![at_once([planned(upgrade)]), first, consumes], rest].concat()
+        [vec![first, consumes], rest].concat()
     })
 }
 
@@ -194,19 +206,13 @@ fn plan_with_replacements() -> impl Strategy<Value = Vec<PlannedEntry>> {
             Planned::Command(Command::UpdateQueue { name, settings }.into())
         })
     };
-    let upgrade = Planned::Command(
-        Command::Upgrade {
-            to: MachineVersion::V3,
-        }
-        .into(),
-    );
     let entries = prop_oneof![12 => planned_entry(planned()), 1 => planned_entry(update()), 1 => crash()];
     let parts = (
         setting_up(),
         prop::collection::vec(update(), 4),
         prop::collection::vec(entries, 1..80),
     );
-    parts.prop_map(move |(first, updates, mut rest)| {
+    parts.prop_map(|(first, updates, mut rest)| {
         for (_, planned) in rest.iter_mut().flat_map(|entry| &mut entry.requests) {
             match planned {
                 Planned::Publish { messages, .. } => give_dedup_ids(messages),
@@ -218,7 +224,7 @@ fn plan_with_replacements() -> impl Strategy<Value = Vec<PlannedEntry>> {
                 _ => {}
             }
         }
-        [vec![at_once([upgrade.clone()]), first, at_once(updates)], rest].concat()
+        [vec![first, at_once(updates)], rest].concat()
     })
 }
 
@@ -420,6 +426,7 @@ fn planned() -> impl Strategy<Value = Planned> {
             .prop_map(|(queue, messages, operation)| Planned::Operate(queue, messages, operation)),
         1 => (session(), any::<prop::sample::Index>()).prop_map(|(s, n)| Planned::Close(s, n)),
         5 => random_schedules::change().prop_map(Planned::Schedule),
+        3 => Just(Planned::RouteLetters),
         2 => (queue(), patch_of_limits())
             .prop_map(|(name, settings)| Planned::Command(Command::UpdateQueue { name, settings: Box::new(settings) }.into())),
     ]
@@ -483,7 +490,6 @@ fn command() -> impl Strategy<Value = Command> {
         4 => (session(), 1..4_u64).prop_map(|(session, epoch)| Command::AbortSession { session, epoch }),
         1 => Just(Command::BeginLeadership),
         1 => Just(Command::Tick),
-        3 => select(vec![MachineVersion::V2, MachineVersion::V3, MachineVersion::V3]).prop_map(|to| Command::Upgrade { to }),
         1 => (queue(), any::<bool>()).prop_map(|(name, paused)| Command::PauseQueue { name, paused }),
         1 => (exchange(), kind(), exchange_patch())
             .prop_map(|(name, kind, settings)| Command::DeclareExchange { name, kind, settings }),
@@ -859,12 +865,43 @@ fn operate(
     }
 }
 
-/// A command without the limits that snapshots of versions 1 and 2 cannot hold.
-fn before_version_3(mut command: Command) -> Command {
-    if let Command::DeclareQueue { settings, .. } | Command::UpdateQueue { settings, .. } = &mut command {
-        **settings = with_limits(std::mem::take(settings), &SettingsPatch::default());
-    }
-    command
+/// Reads the routing keys and headers of waiting dead letters from the log, as a leader does.
+fn route_letters(broker: &StateMachine, log: &[Entry]) -> Command {
+    let Some((queue, unread)) = broker.unread_letters(None) else {
+        return Command::Tick;
+    };
+    let read = |id: MessageId| {
+        let entry = log.iter().find(|entry| entry.meta.index == id.index)?;
+        let publishes = entry
+            .requests
+            .iter()
+            .flat_map(|request| request.command.publishes());
+        let mut messages =
+            publishes.flat_map(|publish| publish.messages.iter().map(move |message| (publish, message)));
+        let (publish, message) = messages.nth(id.number as usize)?;
+        let fields = message.routing_fields.as_deref().cloned().unwrap_or_default();
+        Some(StoredFields {
+            exchange: publish.target.exchange().cloned(),
+            routing_key: fields.routing_key,
+            extra_keys: Vec::new(),
+            headers: Some(fields.headers).filter(|_| broker.routes_by_header("")),
+        })
+    };
+    let letters = unread
+        .iter()
+        .map(|letter| (letter.position, read(letter.id)))
+        .collect();
+    Command::RouteLetters { queue, letters }
+}
+
+/// The same named logs at every call.
+pub(crate) fn logs() -> Vec<(String, Vec<Entry>)> {
+    let mut runner = TestRunner::deterministic();
+    let log = |number| {
+        let plan = any_plan().new_tree(&mut runner).unwrap().current();
+        (format!("random/{number}"), log_of(&plan))
+    };
+    (0..40).map(log).collect()
 }
 
 /// Turns a plan into a log, by running it.
@@ -883,14 +920,11 @@ pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
             asked = [0; 4];
         }
         let stamp = Timestamp(at - at.min(planned.behind));
-        let is_v3 = broker.machine_version() >= MachineVersion::V3;
         let mut contents = Vec::new();
         let mut requests = Vec::new();
         for (id, planned) in &planned.requests {
             let command = match planned {
-                Planned::Command(command) if is_v3 => (**command).clone(),
-                Planned::Command(command) => before_version_3((**command).clone()),
-                Planned::Schedule(_) if !is_v3 => Command::Tick,
+                Planned::Command(command) => (**command).clone(),
                 Planned::Schedule(change) => {
                     let command = leader.propose(change, &broker, stamp.max(broker.now()));
                     contents.extend(vec![20; command.as_ref().map_or(0, Command::contents)]);
@@ -952,6 +986,7 @@ pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
                         credit: *credit,
                     }
                 }
+                Planned::RouteLetters => route_letters(&broker, &log),
                 Planned::Abort(session) => Command::AbortSession {
                     session: *session,
                     epoch: broker.session(*session).map_or(0, |view| view.epoch),

@@ -19,10 +19,13 @@ pub(super) struct Retry {
     passed_over: u32,
 }
 
-enum Fate {
+pub(super) enum Fate {
     Goes(Vec<QueueId>),
-    WaitsForCapacity,
+    /// Its queue's target does not exist, so all its dead letters wait.
+    LacksTarget,
+    WaitsFor(QueueId),
     WaitsAlone,
+    Unread,
     Blocked,
 }
 
@@ -33,9 +36,31 @@ impl Model {
     }
 
     pub(super) fn dead_letter(&mut self, i: usize, reason: DeadReason, evicting: &[QueueId]) {
-        match self.fate(i, evicting) {
+        let fate = match self.queues[self.by_id(self.messages[i].queue)].unread.is_empty() {
+            true => self.fate(i, evicting),
+            false => Fate::Unread,
+        };
+        self.finish_dead_letter(i, reason, fate, evicting);
+    }
+
+    pub(super) fn finish_dead_letter(
+        &mut self,
+        i: usize,
+        reason: DeadReason,
+        fate: Fate,
+        evicting: &[QueueId],
+    ) {
+        match fate {
             Fate::Goes(targets) => self.send(i, reason, &targets, evicting),
-            Fate::WaitsForCapacity | Fate::WaitsAlone => self.die(i, reason, true),
+            Fate::LacksTarget | Fate::WaitsAlone => self.die(i, reason, true),
+            Fate::WaitsFor(target) => {
+                self.die(i, reason, true);
+                self.set_full_target(i, Some(target));
+            }
+            Fate::Unread => {
+                self.die(i, reason, true);
+                self.read_letter(i);
+            }
             Fate::Blocked => self.die(i, reason, false),
         }
         self.follow_backlogs();
@@ -43,7 +68,6 @@ impl Model {
 
     fn die(&mut self, i: usize, reason: DeadReason, backlog: bool) {
         self.messages[i].state = State::Dead { reason, backlog };
-        self.messages[i].isolated = false;
         self.messages[i].suspect = None;
         self.messages[i].redrive = None;
         if self.messages[i].is_outdated {
@@ -52,20 +76,23 @@ impl Model {
         self.messages[i].forget_replacements();
     }
 
-    fn fate(&mut self, i: usize, evicting: &[QueueId]) -> Fate {
+    pub(super) fn fate(&mut self, i: usize, evicting: &[QueueId]) -> Fate {
         let message = self.messages[i].clone();
         let settings = self.queues[self.by_id(message.queue)].settings.clone();
         let found = match (settings.dead_letter_queue, settings.dead_letter_exchange) {
             (None, None) => return Fate::Blocked,
             (Some(name), _) => match self.queue(&name) {
                 Ok(target) => vec![self.queues[target].id],
-                Err(_) => return Fate::WaitsForCapacity,
+                Err(_) => return Fate::LacksTarget,
             },
             (None, Some(name)) => {
                 if self.exchanges.iter().all(|exchange| exchange.name != name) {
-                    return Fate::WaitsForCapacity;
+                    return Fate::LacksTarget;
                 }
-                let found = self.route(&name, &self.routing_fields_of_letter(&message), false);
+                let (found, visited) = self.route(&name, &self.routing_fields_of_letter(&message), false);
+                if self.lacks_fields(&message, &visited) {
+                    return Fate::Unread;
+                }
                 if found.is_empty() {
                     return Fate::WaitsAlone;
                 }
@@ -93,20 +120,22 @@ impl Model {
             });
             self.fits(*target, count, bytes)
         };
-        if targets.iter().all(has_capacity) {
-            Fate::Goes(targets)
-        } else {
-            Fate::WaitsForCapacity
+        match targets.iter().find(|target| !has_capacity(target)) {
+            Some(full) => Fate::WaitsFor(*full),
+            None => Fate::Goes(targets),
         }
     }
 
     fn routing_fields_of_letter(&self, message: &Message) -> RoutingFields {
         let queue = &self.queues[self.by_id(message.queue)];
-        let (own, headers) = message.routing_info.clone().unwrap_or_default();
-        let key = queue.settings.dead_letter_routing_key.clone().or(own);
+        let key = queue
+            .settings
+            .dead_letter_routing_key
+            .clone()
+            .or(message.routing_key.clone());
         RoutingFields {
             routing_key: key.unwrap_or_else(|| queue.name.as_str().to_owned()),
-            headers,
+            headers: message.headers.clone(),
             ..RoutingFields::default()
         }
     }
@@ -170,6 +199,8 @@ impl Model {
             let waits =
                 |m: &Message| m.queue == queue.id && matches!(m.state, State::Dead { backlog: true, .. });
             let any = self.messages.iter().any(waits);
+            let still_waits = |position| self.messages.iter().any(|m| waits(m) && m.position == position);
+            queue.full_targets.retain(|position, _| still_waits(*position));
             match queue.retry {
                 None if any => {
                     queue.retry = Some(Retry {
@@ -184,41 +215,82 @@ impl Model {
         }
     }
 
+    /// The positions of the dead letters that wait.
+    pub(super) fn backlog(&self, queue: QueueId) -> Vec<u64> {
+        let waits = |m: &&Message| m.queue == queue && matches!(m.state, State::Dead { backlog: true, .. });
+        self.messages.iter().filter(waits).map(|m| m.position).collect()
+    }
+
+    /// Of the dead letters that wait for one full queue, only the first is retried.
+    fn is_retried(&self, queue: QueueId, position: u64) -> bool {
+        let full_targets = &self.queues[self.by_id(queue)].full_targets;
+        let own = full_targets.get(&position);
+        full_targets
+            .range(..position)
+            .all(|(_, target)| Some(target) != own)
+    }
+
+    pub(super) fn next_retry(&self, queue: QueueId) -> Option<u64> {
+        let from = self.queues[self.by_id(queue)].retry?.from;
+        (self.backlog(queue).into_iter())
+            .find(|position| *position >= from && self.is_retried(queue, *position))
+    }
+
+    fn set_full_target(&mut self, i: usize, target: Option<QueueId>) {
+        let Message { queue, position, .. } = self.messages[i];
+        let q = self.by_id(queue);
+        self.queues[q].full_targets.remove(&position);
+        self.queues[q]
+            .full_targets
+            .extend(target.map(|target| (position, target)));
+    }
+
     /// Looks at one letter.
     pub(super) fn retry(&mut self, queue: QueueId) {
-        let q = self.by_id(queue);
-        let Some(Retry {
-            from, passed_over, ..
-        }) = self.queues[q].retry
-        else {
-            panic!("nothing to retry")
-        };
-        let first = self.messages.iter().position(|m| {
-            m.queue == queue && m.position >= from && matches!(m.state, State::Dead { backlog: true, .. })
-        });
-        let Some(i) = first else {
+        let Some(position) = self.next_retry(queue) else {
             return self.set_retry(queue, self.now + RETRY, 0, 0);
         };
-        let position = self.messages[i].position;
-        let State::Dead { reason, .. } = self.messages[i].state else {
+        let i = self.find(queue, position);
+        let fate = self.fate(i, &[]);
+        self.finish_retry(i, fate);
+    }
+
+    pub(super) fn finish_retry(&mut self, i: usize, fate: Fate) {
+        let Message {
+            queue,
+            position,
+            state,
+            ..
+        } = self.messages[i];
+        let State::Dead { reason, .. } = state else {
             panic!("not dead")
         };
-        match self.fate(i, &[]) {
-            Fate::Goes(targets) => {
-                self.send(i, reason, &targets, &[]);
+        let passed_over = self.queues[self.by_id(queue)].retry.unwrap().passed_over;
+        match fate {
+            Fate::Goes(_) | Fate::Blocked => {
+                self.finish_dead_letter(i, reason, fate, &[]);
                 self.set_retry(queue, self.now, position + 1, passed_over);
             }
-            Fate::Blocked => {
-                self.die(i, reason, false);
-                self.set_retry(queue, self.now, position + 1, passed_over);
+            Fate::WaitsFor(target) => self.pass_over(i, Some(target), passed_over),
+            Fate::WaitsAlone => self.pass_over(i, None, passed_over),
+            Fate::Unread => {
+                self.read_backlog(queue, position);
+                self.set_retry(queue, self.now + RETRY, position, 0);
             }
-            Fate::WaitsAlone if passed_over < PASSED_OVER_MAX => {
-                self.set_retry(queue, self.now, position + 1, passed_over + 1);
-            }
-            Fate::WaitsAlone => self.set_retry(queue, self.now + RETRY, position, 0),
-            Fate::WaitsForCapacity => self.set_retry(queue, self.now + RETRY, 0, 0),
+            Fate::LacksTarget => self.set_retry(queue, self.now + RETRY, 0, 0),
         }
-        self.follow_backlogs();
+    }
+
+    fn pass_over(&mut self, i: usize, full_target: Option<QueueId>, passed_over: u32) {
+        let Message { queue, position, .. } = self.messages[i];
+        self.set_full_target(i, full_target);
+        if !self.is_retried(queue, position) {
+            self.set_retry(queue, self.now, position + 1, passed_over);
+        } else if passed_over < PASSED_OVER_MAX {
+            self.set_retry(queue, self.now, position + 1, passed_over + 1);
+        } else {
+            self.set_retry(queue, self.now + RETRY, position, 0);
+        }
     }
 
     pub(super) fn set_retry(&mut self, queue: QueueId, at: u64, from: u64, passed_over: u32) {

@@ -7,7 +7,7 @@ use super::{Consumer, Model, invalid};
 
 #[derive(Default)]
 pub(super) struct LinkCredit {
-    credit: u32,
+    pub(super) credit: u32,
     pub(super) unreported: Vec<u64>,
 }
 
@@ -40,6 +40,7 @@ impl Model {
 
     pub(super) fn has_credit(&self, consumer: &Consumer) -> bool {
         match &consumer.link_credit {
+            _ if self.is_held_back(consumer) => false,
             Some(link) => link.unused() > 0,
             None => self.in_flight(consumer) < consumer.credit,
         }

@@ -16,14 +16,16 @@ mod rate_limit;
 mod replace;
 mod routing;
 mod schedule;
+mod timed_out;
+mod unread;
 
 use std::collections::BTreeMap;
 
 use dedup::{DedupEntry, dedup_id};
 use order::{Turns, group};
 use quorate_core::command::{
-    Annotations, Command, Destination, NewMessage, Overflow, Publish, Request, Settings, SettingsPatch,
-    Settlement, Target, Verdict,
+    Annotations, Command, Destination, Overflow, Publish, Request, Settings, SettingsPatch, Settlement,
+    Target, Verdict,
 };
 use quorate_core::effect::{DeadLetter, DeadReason, Effect, Leased};
 use quorate_core::ids::{
@@ -32,7 +34,8 @@ use quorate_core::ids::{
 };
 use quorate_core::limits::SESSION_LEASE;
 use quorate_core::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
-use quorate_core::{Applied, MachineVersion, QueueCounts, Repeated};
+use quorate_core::{Applied, QueueCounts, Repeated};
+use unread::Kept;
 
 const SESSION_GRACE: u64 = 10_000;
 const CLIENT_TTL: u64 = 600_000;
@@ -42,13 +45,12 @@ const ANNOTATIONS_BYTES: usize = 16_384;
 #[derive(Default)]
 pub(crate) struct Model {
     index: u64,
-    version: MachineVersion,
-    /// The highest version of an upgrade that was executed. It is in force after its entry.
-    upgrade: MachineVersion,
     now: u64,
     grants: u64,
     epochs: u64,
     turns: u64,
+    /// How often a binding has named a header that none named before.
+    header_names_added: u64,
     pub(crate) queues: Vec<Queue>,
     pub(crate) exchanges: Vec<routing::Exchange>,
     pub(crate) messages: Vec<Message>,
@@ -79,6 +81,9 @@ pub(crate) struct Queue {
     remembered: Vec<DedupEntry>,
     gone: QueueCounts,
     retry: Option<dead_letter::Retry>,
+    /// By position: the full queue that a dead letter waits for.
+    full_targets: BTreeMap<u64, QueueId>,
+    unread: Vec<unread::Unread>,
     suspected_at: Option<u64>,
     /// By group.
     buckets: BTreeMap<String, rate_limit::Bucket>,
@@ -93,7 +98,6 @@ pub(crate) struct Message {
     priority: u8,
     group: String,
     failures: u32,
-    isolated: bool,
     suspect: Option<poison::Suspect>,
     grants: u32,
     granted_at: u64,
@@ -114,8 +118,10 @@ pub(crate) struct Message {
     first_published_at: u64,
     turn_published_at: u64,
     redrive: Option<Box<operate::Redrive>>,
-    /// Routing key and headers, if an exchange may want to know.
-    routing_info: Option<(Option<String>, BTreeMap<String, String>)>,
+    /// None = the name of its queue.
+    routing_key: Option<String>,
+    headers: BTreeMap<String, String>,
+    kept: Kept,
 }
 
 impl Message {
@@ -131,7 +137,7 @@ impl Message {
         }
         error.clone_into(&mut self.last_error);
         self.failures += 1;
-        (self.isolated, self.suspect) = (false, None);
+        self.suspect = None;
     }
 
     /// Random logs have few keys, so only the limit on bytes applies.
@@ -180,6 +186,7 @@ struct Consumer {
     turn: u64,
     trial: Option<poison::Trial>,
     link_credit: Option<link_credit::LinkCredit>,
+    timed_out: Option<timed_out::TimedOut>,
 }
 
 struct Waiter {
@@ -221,6 +228,7 @@ enum Due {
     QueueWindow(QueueId),
     ExchangeWindow(ExchangeName),
     Bucket(QueueId, String),
+    Pause(SessionId, ConsumerId),
 }
 
 impl Model {
@@ -260,11 +268,6 @@ impl Model {
             let first = taken;
             taken += request.command.contents();
             outcomes.push(self.request(request, ordinal, first, &contents[first..taken]));
-            self.assign();
-        }
-        self.version = self.version.max(self.upgrade);
-        if self.version >= MachineVersion::V3 {
-            self.convert_isolated();
             self.assign();
         }
         Applied {
@@ -359,6 +362,15 @@ impl Model {
             }
             deadlines.extend(queue.bucket_deadlines());
         }
+        for consumer in &self.consumers {
+            if let Some(at) = consumer
+                .timed_out
+                .as_ref()
+                .and_then(|timed_out| timed_out.paused_until)
+            {
+                deadlines.push((at, Due::Pause(consumer.session, consumer.id)));
+            }
+        }
         deadlines.extend(self.window_ends());
         deadlines
     }
@@ -376,6 +388,7 @@ impl Model {
                     State::Leased { holder, grant, .. } => {
                         self.return_link_credit(grant);
                         self.pass_on(queue, holder);
+                        self.time_out_holder(i);
                         self.fail(i, "lease expired", None);
                     }
                     State::Delayed(_) if self.messages[i].expires_at > self.now => {
@@ -390,6 +403,7 @@ impl Model {
             Due::Backlog(queue) => self.retry(queue),
             Due::QueueWindow(_) | Due::ExchangeWindow(_) => self.forget(&due),
             Due::Bucket(queue, name) => self.review_bucket(queue, &name),
+            Due::Pause(session, consumer) => self.end_pause(session, consumer),
         }
     }
 
@@ -558,6 +572,7 @@ impl Model {
                     turn,
                     trial: None,
                     link_credit: None,
+                    timed_out: None,
                 });
                 Ok(Reply::Done)
             }
@@ -612,12 +627,10 @@ impl Model {
                 }
                 Ok(Reply::Done)
             }
-            Command::Upgrade { to } => {
-                self.upgrade = self.upgrade.max(*to);
-                Ok(Reply::Done)
-            }
+            Command::RouteLetters { queue, letters } => self.route_letters(*queue, letters),
             Command::Tick | Command::BeginLeadership => Ok(Reply::Done),
-            Command::Subscribe { .. }
+            Command::Upgrade { .. }
+            | Command::Subscribe { .. }
             | Command::SetSharedCredit { .. }
             | Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
@@ -633,7 +646,6 @@ impl Model {
             | Command::Define(_)
             | Command::SetCreditInEpoch { .. }
             | Command::SetWallOffset(_)
-            | Command::RouteLetters { .. }
             | Command::SetCopyLimits(_)
             | Command::BindAsDeclared { .. }
             | Command::ChangeSites(_)
@@ -685,6 +697,8 @@ impl Model {
             remembered: Vec::new(),
             gone: QueueCounts::default(),
             retry: None,
+            full_targets: BTreeMap::new(),
+            unread: Vec::new(),
             suspected_at: None,
             buckets: BTreeMap::new(),
         });
@@ -749,6 +763,8 @@ impl Model {
         let settings = &self.queues[self.by_id(queue)].settings;
         let ttls = [message.ttl.0, settings.message_ttl.0];
         let ttl = ttls.into_iter().filter(|ttl| *ttl > 0).min();
+        let fields = message.routing_fields.as_deref().cloned().unwrap_or_default();
+        let is_routed = !matches!(publish.target, Target::Queue(_));
         let due = message.deliver_at.0.max(self.now + message.delay.0);
         Message {
             queue,
@@ -761,7 +777,6 @@ impl Model {
             priority: message.priority,
             group: group(message).to_owned(),
             failures: 0,
-            isolated: false,
             suspect: None,
             granted_at: 0,
             grants: 0,
@@ -783,14 +798,22 @@ impl Model {
             is_outdated: false,
             first_published_at: self.now,
             turn_published_at: self.now,
-            routing_info: routing_info(publish, message, settings),
+            kept: match settings.dead_letter_exchange {
+                Some(_) => self.kept(is_routed || !fields.headers.is_empty()),
+                None => Kept::Nothing,
+            },
+            routing_key: Some(fields.routing_key).filter(|key| is_routed || !key.is_empty()),
+            headers: fields.headers,
         }
     }
 
     fn enter(&mut self, queue: QueueId, mut message: Message) {
         let q = self.by_id(queue);
         message.queue = queue;
-        (message.isolated, message.suspect) = (false, None);
+        message.suspect = None;
+        if self.queues[q].settings.dead_letter_exchange.is_none() {
+            message.kept = Kept::Nothing;
+        }
         message.forget_replacements();
         message.position = self.queues[q].entered;
         self.queues[q].entered += 1;
@@ -1131,6 +1154,7 @@ impl Model {
     }
 
     fn settle(&mut self, settlement: &Settlement) -> Result<Settled, Rejection> {
+        self.end_timeout(settlement.token, &settlement.verdict);
         let i = self.current(settlement.token).ok_or(Rejection::StaleLease)?;
         let queue = self.messages[i].queue;
         let mut leased_until = None;
@@ -1379,19 +1403,4 @@ fn checked(settings: Settings) -> Result<Settings, Rejection> {
         (Some(_), Some(_)) => Err(invalid()),
         _ => Ok(settings),
     }
-}
-
-/// What a message's queue keeps for its dead-letter exchange.
-fn routing_info(
-    publish: &Publish,
-    message: &NewMessage,
-    settings: &Settings,
-) -> Option<(Option<String>, BTreeMap<String, String>)> {
-    settings.dead_letter_exchange.as_ref()?;
-    let routing_fields = message.routing_fields.as_deref().cloned().unwrap_or_default();
-    let key = match publish.target {
-        Target::Queue(_) if routing_fields.routing_key.is_empty() => None,
-        _ => Some(routing_fields.routing_key),
-    };
-    Some((key, routing_fields.headers))
 }

@@ -201,7 +201,6 @@ impl Model {
             first_error: found.first_error,
             deaths: found.deaths,
             redrive: None,
-            isolated: false,
             suspect: None,
             ..message
         };
@@ -248,7 +247,7 @@ impl Model {
         let sizes = Vec::from_iter(live.map(|(_, message)| u64::from(message.bytes)));
         let evicts = (1..=sizes.len() as u64).contains(&settings.length_max)
             || (1..sizes.iter().sum::<u64>() + bytes).contains(&settings.bytes_max);
-        if self.fits(queue, 1, bytes) && !(evicts && self.version >= quorate_core::MachineVersion::V6) {
+        if self.fits(queue, 1, bytes) && !evicts {
             return Ok(());
         }
         Err(Rejection::QueueFull {

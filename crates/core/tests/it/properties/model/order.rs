@@ -224,16 +224,21 @@ impl Model {
         queue: QueueId,
         but: Option<(SessionId, ConsumerId)>,
     ) -> Option<(SessionId, ConsumerId)> {
-        let others = self.attached(queue).filter(|c| Some((c.session, c.id)) != but);
+        let others = self
+            .attached(queue)
+            .filter(|c| c.may_be_active() && Some((c.session, c.id)) != but);
         let first = others.min_by_key(|c| (-i64::from(c.priority), c.turn));
         first.map(|c| (c.session, c.id))
     }
 
-    /// Deactivates active consumers that are gone or orphaned.
+    /// Deactivates active consumers that are gone or orphaned, or are timed out and take nothing.
     pub(super) fn depose(&mut self) {
         for q in 0..self.queues.len() {
             let Queue { id, active, .. } = self.queues[q];
-            if !self.attached(id).any(|c| active == Some((c.session, c.id))) {
+            if !self
+                .attached(id)
+                .any(|c| c.may_be_active() && active == Some((c.session, c.id)))
+            {
                 self.queues[q].active = None;
             }
         }
@@ -305,9 +310,7 @@ impl Model {
     }
 
     pub(super) fn restart_age(&mut self, i: usize) {
-        if self.version >= quorate_core::MachineVersion::V3 {
-            self.messages[i].due_at = self.now;
-        }
+        self.messages[i].due_at = self.now;
     }
 
     /// Messages that become due within 256 ms count as older by position.

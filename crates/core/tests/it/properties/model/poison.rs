@@ -1,6 +1,5 @@
-//! The model's broken connections and isolation, under machine versions 2 and 3.
+//! The model's broken connections and isolation.
 
-use quorate_core::MachineVersion;
 use quorate_core::ids::QueueId;
 
 use super::{Consumer, Message, Model, State};
@@ -32,7 +31,7 @@ impl Message {
 impl Model {
     /// `positions` are those that one consumer held.
     pub(super) fn connection_broke(&mut self, queue: QueueId, positions: &[u64]) {
-        let (q, is_v3, now) = (self.by_id(queue), self.version >= MachineVersion::V3, self.now);
+        let (q, now) = (self.by_id(queue), self.now);
         let max = self.queues[q].settings.deliveries_max;
         let is_at_last = |m: &Message| max > 0 && m.failures + 1 >= max;
         let held = positions
@@ -75,29 +74,17 @@ impl Model {
             if let Some(m) = self.messages.iter_mut().find(is_it)
                 && !matches!(m.state, State::Dead { .. })
                 && (m.failures >= 2 || is_at_last(m) || bisects)
+                && max > 0
             {
-                m.isolated = !is_v3;
-                if is_v3 && max > 0 {
-                    let half = candidates
-                        .iter()
-                        .filter(|other| is_older(**other) == is_older(grant(before)));
-                    let id = half.max().filter(|_| candidates.contains(&grant(before)));
-                    m.suspect = Some(Suspect {
-                        subset: id.map(|id| (*id, (2 * age(before)).clamp(ISOLATION, HOLD_MAX))),
-                        was_blamed: was_blamed || is_blamed,
-                    });
-                    self.queues[q].suspected_at = Some(now);
-                }
-            }
-        }
-    }
-
-    pub(super) fn convert_isolated(&mut self) {
-        for i in 0..self.messages.len() {
-            let q = self.by_id(self.messages[i].queue);
-            if std::mem::take(&mut self.messages[i].isolated) && self.queues[q].settings.deliveries_max > 0 {
-                self.messages[i].suspect = Some(Suspect::default());
-                self.queues[q].suspected_at = Some(self.now);
+                let half = candidates
+                    .iter()
+                    .filter(|other| is_older(**other) == is_older(grant(before)));
+                let id = half.max().filter(|_| candidates.contains(&grant(before)));
+                m.suspect = Some(Suspect {
+                    subset: id.map(|id| (*id, (2 * age(before)).clamp(ISOLATION, HOLD_MAX))),
+                    was_blamed: was_blamed || is_blamed,
+                });
+                self.queues[q].suspected_at = Some(now);
             }
         }
     }
@@ -112,12 +99,6 @@ impl Model {
             self.messages.iter().filter(is_its),
             self.first_ready(consumer.queue)?,
         );
-        if held
-            .clone()
-            .any(|held| held.isolated || self.messages[next].isolated)
-        {
-            return None;
-        }
         let excludes = |trial: &Trial| {
             held.clone().any(|m| trial.grants.contains(&grant(m)))
                 && (trial.subset.is_none() || trial.subset != self.messages[next].subset())

@@ -12,7 +12,7 @@ use super::dedup::DedupEntry;
 
 pub(crate) struct Exchange {
     pub(crate) name: ExchangeName,
-    kind: ExchangeKind,
+    pub(super) kind: ExchangeKind,
     pub(super) settings: ExchangeSettings,
     pub(crate) received: u64,
     pub(crate) unroutable: u64,
@@ -89,10 +89,11 @@ impl Model {
             Destination::Queue(name) => self.queue(name)?,
             Destination::Exchange(name) => self.exchange(name)?,
         };
-        let bindings = &mut self.exchanges[e].bindings;
-        if bindings.contains(binding) {
+        if self.exchanges[e].bindings.contains(binding) {
             return Ok(Reply::Created(false));
         }
+        self.count_new_header_names(binding);
+        let bindings = &mut self.exchanges[e].bindings;
         bindings.push(binding.clone());
         bindings.sort();
         Ok(Reply::Created(true))
@@ -117,17 +118,17 @@ impl Model {
             |message: &NewMessage| message.routing_fields.as_deref().cloned().unwrap_or_default();
         let routes = messages
             .iter()
-            .map(|message| self.route(name, &routing_fields(message), counted));
+            .map(|message| self.route(name, &routing_fields(message), counted).0);
         Ok(routes.collect())
     }
 
-    /// Goes from exchange to exchange until there is nowhere new.
+    /// Goes from exchange to exchange until there is nowhere new. Returns the queues, and the exchanges that it has visited.
     pub(super) fn route(
         &mut self,
         name: &ExchangeName,
         routing_fields: &RoutingFields,
         counted: bool,
-    ) -> Vec<QueueId> {
+    ) -> (Vec<QueueId>, Vec<ExchangeName>) {
         let mut exchanges = vec![name.clone()];
         let mut queues: Vec<QueueName> = Vec::new();
         let mut done = 0;
@@ -164,7 +165,7 @@ impl Model {
             .collect();
         ids.sort();
         ids.dedup();
-        ids
+        (ids, exchanges)
     }
 
     pub(super) fn exchange(&self, name: &ExchangeName) -> Result<usize, Rejection> {
