@@ -123,7 +123,7 @@ async fn a_name_filter_that_takes_too_many_steps_is_refused() -> Result<()> {
         assert_eq!(response.status, status, "{}", response.json);
         assert!(
             response.json["item_count"] == 1
-                || response.json["detail"].to_string().contains("too many steps")
+                || response.json["reason"].to_string().contains("too many steps")
         );
     }
     Ok(())

@@ -55,9 +55,7 @@ pub(super) fn merged(mut object: Value, more: Value) -> Value {
     object
 }
 
-/// With `has_problem_format`, the status and the fields are those of the HTTP API, and `error` is added. The `reason` of a missing
-/// object is RabbitMQ's in any case.
-pub(super) fn error(mut problem: Problem, method: &Method, has_problem_format: bool) -> Response {
+pub(super) fn error(mut problem: Problem, method: &Method) -> Response {
     let (status, error) = match problem.status {
         400 | 409 | 413 => (400, "bad_request"),
         401 => (401, "not_authorized"),
@@ -70,12 +68,12 @@ pub(super) fn error(mut problem: Problem, method: &Method, has_problem_format: b
         504 => (504, "unknown_outcome"),
         status => (status, "internal_server_error"),
     };
-    let mut body = json!(problem);
-    let code = body["reason"].as_str().unwrap_or_default().to_lowercase();
-    if !has_problem_format {
-        problem.status = status;
-        body = json!({ "reason": problem.detail });
-    }
+    let code = json!(problem)["reason"]
+        .as_str()
+        .unwrap_or_default()
+        .to_lowercase();
+    problem.status = status;
+    let mut body = json!({ "reason": problem.detail });
     match error {
         _ if problem.is_partial() => {}
         NO_OBJECT => body["reason"] = "Not Found".into(),
@@ -85,9 +83,7 @@ pub(super) fn error(mut problem: Problem, method: &Method, has_problem_format: b
     }
     body["error"] = error.into();
     let mut response = problem.into_response().map(|_| body.to_string().into());
-    if !has_problem_format {
-        response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    }
+    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     response
 }
 

@@ -61,15 +61,14 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
     }
     let method = request.method().clone();
     if visitor.web.checks_tags && method.is_safe() && health::PROBES.contains(&path) {
-        return health::probe(&visitor.web.broker)
-            .unwrap_or_else(|problem| answer::error(problem, &method, false));
+        return health::probe(&visitor.web.broker).unwrap_or_else(|problem| answer::error(problem, &method));
     }
     let route = match routes::find(&method, path) {
         Ok(route) => route,
-        Err(problem) => return answer::error(problem, &method, false),
+        Err(problem) => return answer::error(problem, &method),
     };
-    let (rpc, has_problem_format) = (route.rpc, route.has_problem_format);
-    let error = |problem| answer::error(problem, &method, has_problem_format);
+    let rpc = route.rpc;
+    let error = |problem| answer::error(problem, &method);
     let broker = match visitor.broker().await {
         Ok(broker) => broker,
         Err(problem) => return error(problem),

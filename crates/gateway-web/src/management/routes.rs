@@ -22,8 +22,6 @@ pub(super) struct Route {
     pub(super) handler: Handler,
     pub(super) rpc: &'static Rpc,
     pub(super) parameters: Parameters,
-    /// Release 0.2.0 had this route, with the errors of the HTTP API.
-    pub(super) has_problem_format: bool,
 }
 
 /// A row ends with the RPC whose [first step](crate::first_step) it shares.
@@ -32,14 +30,6 @@ macro_rules! routes {
         &[$((stringify!($method), &[$($path),+], &rpc::$rpc, |call| Box::pin($handler(call))),)*]
     };
 }
-
-const RELEASED: [&str; 5] = [
-    "overview",
-    "queues",
-    "queues/:vhost",
-    "queues/:vhost/:queue",
-    "health/checks/alarms",
-];
 
 /// The first match counts.
 const ROUTES: &[(&str, &[&str], &Rpc, Handler)] = routes! {
@@ -150,7 +140,6 @@ pub(super) fn find(method: &Method, path: &str) -> Result<Route> {
                     handler,
                     rpc,
                     parameters: parameters(pattern, path)?,
-                    has_problem_format: method == "GET" && RELEASED.contains(pattern),
                 });
             }
             Some(_) => allowed.push(known),

@@ -161,11 +161,10 @@ async fn a_user_sees_only_permitted_queues_and_no_definitions() -> Result<()> {
         as_ann("GET /api/overview").await?.json["queue_totals"]["messages"],
         1
     );
-    for request in [
-        "GET /api/queues/%2F/payroll",
-        "GET /api/v1/definitions",
-        "POST /api/v1/definitions?dry_run=true",
-    ] {
+    let refused = as_ann("GET /api/queues/%2F/payroll").await?;
+    assert_eq!(refused.status, 401);
+    assert_eq!(refused.json["error"], "not_authorised");
+    for request in ["GET /api/v1/definitions", "POST /api/v1/definitions?dry_run=true"] {
         assert_eq!(as_ann(request).await?.status, 403, "{request}");
     }
     let page = nodes.http(0, "GET /", "").await?;

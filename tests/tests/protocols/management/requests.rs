@@ -148,7 +148,7 @@ async fn a_user_can_do_only_what_its_permissions_allow() -> Result<()> {
         GET bindings => 200 [{"destination":"own"}]
         GET connections => 200 []
         GET global-parameters => 200 []
-        GET queues/v/payroll => 403 {"error":"not_authorised","reason":"ACCESS_REFUSED","status":403}
+        GET queues/v/payroll => 401 {"error":"not_authorised"}
         PUT queues/v/other => 401 {"error":"not_authorised"}
         PUT queues/%2F/own => 401
         PUT exchanges/v/other => 401
