@@ -176,11 +176,7 @@ async fn redrive(
     Path(queue): Path<String>,
     Input(input): Input<RedriveInput>,
 ) -> Answer<RedriveResult> {
-    let mut filter = input.filter.unwrap_or_default();
-    // The dashboard of release 0.2.0 asks for all dead letters in this form.
-    filter
-        .message_ids
-        .take_if(|ids| ids.is_empty() && input.max.is_some());
+    let filter = input.filter.unwrap_or_default();
     let call = client
         .redrive(&queue)
         .filter(filter.checked()?.into())
