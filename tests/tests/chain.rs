@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::TryStreamExt as _;
-use quorate_client::{Client, Delivery, Message, QueueCounts, Reason, Refusal, RefusedPart, TransactionPart};
+use quorate_client::{Client, Delivery, Message, QueueCounts, Reason, Refusal, TransactionPart};
 use quorate_test_cluster::Cluster;
 use quorate_tests::checker::{each_exactly_once, verdict};
 use quorate_tests::trial::{no_bugs_in_logs, small_snapshots};
@@ -137,7 +137,10 @@ async fn a_transaction_is_done_as_a_whole_or_not_at_all() -> Result<()> {
             .await
             .expect_err("a part of it cannot be done");
         let told = error.refusal().and_then(Refusal::refused_part);
-        ensure!(told == Some(RefusedPart { part, reason }), "{error}");
+        ensure!(
+            told.is_some_and(|told| told.part == part && told.reason == reason),
+            "{error}"
+        );
         ensure!(
             counts(&client, [from, to, full]).await? == before,
             "a part of it was done: {error}"

@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use quorate_client::{Message, Policy};
 use quorate_test_cluster::Cluster;
 
-use crate::placements::{nodes_of, place, settled, spread};
+use crate::placements::{nodes_of, place, plan_without, recover, settled, spread};
 use crate::planned_steps::fill_disk;
 use crate::sites::{add_standby, run, status_with};
 use crate::streams;
@@ -210,12 +210,25 @@ async fn a_superseded_replica_is_kept_and_named_until_it_is_deleted() -> Result<
     streams::publish(&client, "events", 20..50).await?;
     spread(&client, "jobs", 4).await?;
     cluster.kill_together(&replicas[..2]).await?;
-    cluster.restart(replicas[2]).await?;
-    let recovered = async || run(&cluster, "placement recover 1 --force").ok()?.exits(0).ok();
-    cluster.wait_until("the recovery", recovered).await?;
+    // Two nodes stay members, and their replicas are away during the recovery.
+    let aside = tempfile::tempdir_in(cluster.node_dir(0).join(".."))?;
+    let mut away = Vec::new();
+    for node in &replicas[..2] {
+        let mut shards = fs::read_dir(cluster.node_dir(*node).join("shards"))?;
+        let home = shards.next().context("no replica")??.path();
+        let kept = aside.path().join(node.to_string());
+        fs::rename(&home, &kept)?;
+        away.push((kept, home));
+    }
+    cluster.start_together(&replicas).await?;
+    recover(&cluster, &plan_without(&cluster, &[]).await?).await?;
     settled(&cluster).await?;
     assert_eq!(ready_messages(&cluster, "jobs").await?, 0);
 
+    cluster.kill_together(&replicas[..2]).await?;
+    for (kept, home) in away {
+        fs::rename(kept, home)?;
+    }
     cluster.start_together(&replicas[..2]).await?;
     let mut copies = Vec::new();
     for node in &replicas[..2] {

@@ -5,11 +5,12 @@ use std::fs::{self, File};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use quorate_client::placement::Recovery;
+use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
 use quorate_tests::program::{self, Told};
+use quorate_tests::raw;
 
-use crate::placements::{nodes_of, place, settled, spread};
+use crate::placements::{nodes_of, place, plan_without, recover, settled, spread};
 
 pub(crate) fn run(cluster: &Cluster, command: &str) -> Result<Told> {
     program::run(cluster, &Vec::from_iter(command.split(' ')))
@@ -395,30 +396,21 @@ async fn a_shard_is_not_recovered_while_a_standby_is_down() -> Result<()> {
     cluster.restart(0).await?;
 
     let client = cluster.client().await?;
-    for recovery in [Recovery::Empty, Recovery::FromBestReplica] {
-        let refusal = client.cluster().recover_shard(1, recovery).await.unwrap_err();
-        assert!(refusal.to_string().contains("does not answer"), "{refusal}");
-    }
+    let refusal = client.cluster().plan_recovery([""; 0]).await.unwrap_err();
+    assert!(refusal.to_string().contains("does not answer"), "{refusal}");
     cluster.restart(standby).await?;
-    let recovered = async || {
-        client
-            .cluster()
-            .recover_shard(1, Recovery::FromBestReplica)
-            .await
-            .ok()
-    };
-    cluster.wait_until("a recovery", recovered).await?;
+    recover(&cluster, &plan_without(&cluster, &[]).await?).await?;
     settled(&cluster).await?;
     assert_eq!(client.describe_queue("jobs").await?.counts.ready, 5);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_passes_over_an_unreadable_replica_only_if_a_node_is_named() -> Result<()> {
+async fn a_recovery_passes_over_an_unreadable_replica_only_if_it_is_moved_away() -> Result<()> {
     let mut cluster = Cluster::start(1).await?;
     spread(&place(&cluster, "jobs", 1).await?, "jobs", 5).await?;
     add_standby(&mut cluster).await?;
-    let standby = settled(&cluster).await?[0].standbys[0].node_id;
+    settled(&cluster).await?;
     cluster.kill(0).await?;
     let shards = cluster.node_dir(0).join("shards");
     let replica = fs::read_dir(&shards)?.next().context("no replica")??.path();
@@ -427,11 +419,24 @@ async fn a_recovery_passes_over_an_unreadable_replica_only_if_a_node_is_named() 
     fs::write(shards.join("1-1/IDENTITY"), "damaged")?;
     cluster.restart(0).await?;
 
+    // The client would repeat the call for half a minute.
+    let names_the_replica = async || {
+        let request = v1::RecoverClusterRequest {
+            dry_run: true,
+            ..Default::default()
+        };
+        let mut node = raw::cluster(&cluster.endpoint(0)).await.ok()?;
+        let refusal = node.recover_cluster(request).await.err()?;
+        refusal.message().contains("not been able to read").then_some(())
+    };
+    cluster.wait_until("the refusal", names_the_replica).await?;
+
+    cluster.kill(0).await?;
+    let aside = tempfile::tempdir_in(cluster.node_dir(0).join(".."))?;
+    fs::rename(shards.join("1-1"), aside.path().join("1-1"))?;
+    cluster.restart(0).await?;
+    recover(&cluster, &plan_without(&cluster, &[]).await?).await?;
     let client = cluster.client().await?;
-    let recover = async |how| client.cluster().recover_shard(1, how).await;
-    let refusal = recover(Recovery::FromBestReplica).await.unwrap_err();
-    assert!(refusal.to_string().contains("not been able to read"), "{refusal}");
-    recover(Recovery::FromNode(standby)).await?;
     settled(&cluster).await?;
     assert_eq!(client.describe_queue("jobs").await?.counts.ready, 5);
     Ok(())

@@ -3,14 +3,14 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use quorate_client::placement::Recovery;
 use quorate_client::{Client, Message};
 use quorate_test_cluster::{Builder, Cluster};
 use quorate_tests::converge::Hashes;
 use quorate_tests::faults;
 use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
-use crate::placements::{nodes_of, place, settled};
+use crate::placements::{nodes_of, place, plan_without, recover, settled};
+use crate::sites::add_standby;
 use crate::upgrade::HOLD;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
@@ -209,32 +209,38 @@ async fn a_recovery_is_refused_with_a_clock_that_could_repeat_ids() -> Result<()
     Ok(())
 }
 
-/// Recovers shard 1 as soon as two of its nodes have failed, with a clock that holds the recovery back. Returns its nodes: the
-/// former leader, a follower that lacks the message, and the survivor.
-async fn begin_recovery(cluster: &mut Cluster, clock: &Clock) -> Result<Vec<usize>> {
+/// Recovers shard 1 as soon as two of its nodes have failed, with a clock that holds the recovery back. Returns the node that it
+/// continues on.
+async fn begin_recovery(cluster: &mut Cluster, clock: &Clock) -> Result<usize> {
     let client = place(cluster, "orders", 1).await?;
     let nodes = nodes_of(&settled(cluster).await?[0])?;
     cluster.kill(nodes[1]).await?;
-    client.publish("orders", "kept").await?;
+    let kept = client.publish("orders", "kept").await?.commit.log_index;
+    let is_copied = async || {
+        let all = client.cluster().placements().await.ok()?;
+        let mut standbys = all.shards().flat_map(|shard| &shard.standbys);
+        standbys
+            .all(|standby| standby.applied_index >= kept)
+            .then_some(())
+    };
+    cluster.wait_until("the copy of each standby", is_copied).await?;
     cluster.kill(nodes[0]).await?;
 
     clock.set_wall(-i64::try_from((30 * YEAR).as_millis())?)?;
-    recover(cluster).await?;
+    let plan = plan_without(cluster, &nodes[..2]).await?;
     let names_clock = async || {
+        let members = client.cluster().status().await.ok()?.members;
         let all = client.cluster().placements().await.ok()?;
         let repair = all.shards().next()?.repair.clone()?;
-        repair.contains("set the clock first").then_some(())
+        let are_removed = members.len() == plan.voters.len() + plan.standbys.len();
+        (are_removed && repair.contains("set the clock first")).then_some(())
     };
-    cluster
-        .wait_until("the status to name the clock", names_clock)
-        .await?;
-    Ok(nodes)
-}
-
-async fn recover(cluster: &Cluster) -> Result<u64> {
-    let admin = cluster.client().await?.cluster();
-    let accepted = async || admin.recover_shard(1, Recovery::FromBestReplica).await.ok();
-    cluster.wait_until("the recovery to be accepted", accepted).await
+    tokio::select! {
+        ended = recover(cluster, &plan) => anyhow::bail!("the recovery has ended: {ended:?}"),
+        named = cluster.wait_until("the status to name the clock", names_clock) => named?,
+    }
+    let source = plan.groups[0].source.as_ref().context("no source")?;
+    Ok(source.name.trim_start_matches("node-").parse()?)
 }
 
 async fn is_recovered(cluster: &Cluster) -> Result<()> {
@@ -259,17 +265,6 @@ async fn the_recovery_of_a_shard_waits_until_the_clock_is_set() -> Result<()> {
     let clock = Clock::create(&folder.path().join("clock"))?;
     let mut cluster = sharing(&library, &clock, 5).start().await?;
     begin_recovery(&mut cluster, &clock).await?;
-    for (recovery, reason) in [
-        (Recovery::FromBestReplica, "is being recovered"),
-        (Recovery::FromNode(1), "has a replica of shard 1"),
-        (Recovery::Empty, "has a replica of shard 1"),
-    ] {
-        let answer = cluster.client().await?.cluster().recover_shard(1, recovery).await;
-        ensure!(
-            answer.as_ref().is_err_and(|it| it.to_string().contains(reason)),
-            "{answer:?}"
-        );
-    }
     clock.set_wall(0)?;
     is_recovered(&cluster).await
 }
@@ -280,17 +275,10 @@ async fn a_recovery_whose_node_fails_is_repeated_from_a_replica_that_it_has_drop
     let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
     let clock = Clock::create(&folder.path().join("clock"))?;
     let mut cluster = sharing(&library, &clock, 5).start().await?;
-    let nodes = begin_recovery(&mut cluster, &clock).await?;
-    cluster.restart(nodes[0]).await?;
-    cluster.kill(nodes[2]).await?;
+    add_standby(&mut cluster).await?;
+    let source = begin_recovery(&mut cluster, &clock).await?;
+    cluster.kill(source).await?;
     clock.set_wall(0)?;
-    let emptied = cluster
-        .client()
-        .await?
-        .cluster()
-        .recover_shard(1, Recovery::Empty)
-        .await;
-    ensure!(emptied.is_err(), "a restarted node has a replica");
-    recover(&cluster).await?;
+    recover(&cluster, &plan_without(&cluster, &[source]).await?).await?;
     is_recovered(&cluster).await
 }

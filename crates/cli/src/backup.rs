@@ -39,7 +39,7 @@ pub(crate) async fn run(path: &Path, source: &Source, context: &Context) -> Resu
     };
     for shard in &skipped {
         note!(
-            "the backup lacks the messages of shard {shard}; after a restore, run `quorate placement recover {shard} --empty --force`"
+            "the backup lacks the messages of shard {shard}; after a restore, run `quorate cluster recover`"
         );
     }
     let summary = format!("{}, up to log index {index}", bytes(length));

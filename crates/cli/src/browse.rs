@@ -51,7 +51,7 @@ pub struct BrowseArgs {
 
 /// Arguments of `delayed`.
 #[derive(Debug, Args)]
-pub struct ScheduleArgs {
+pub struct DelayedArgs {
     #[command(flatten)]
     pub(crate) options: Options,
     #[command(subcommand)]
@@ -61,11 +61,7 @@ pub struct ScheduleArgs {
 #[derive(Debug, Subcommand)]
 enum DelayedCommand {
     /// List the delayed messages of a queue, earliest first
-    // The error for a missing queue shows the usage. After the alias `schedule`, it usually means that the schedules were wanted.
-    #[command(
-        override_usage = "quorate delayed list [OPTIONS] <QUEUE>\n\nFor the schedules of recurring messages, use `quorate cron list`.",
-        after_help = "Example:\n  quorate delayed list reminders"
-    )]
+    #[command(after_help = "Example:\n  quorate delayed list reminders")]
     List {
         /// Name of the queue
         queue: String,
@@ -139,7 +135,7 @@ pub(crate) async fn run(args: BrowseArgs, context: &Context) -> Result<(), Failu
     show(&part, &args.queue, context)
 }
 
-pub(crate) async fn delayed(args: ScheduleArgs, context: &Context) -> Result<(), Failure> {
+pub(crate) async fn delayed(args: DelayedArgs, context: &Context) -> Result<(), Failure> {
     let DelayedCommand::List { queue, limit } = args.command;
     let filter = MessageFilter::new().state(MessageState::Delayed);
     let browse = context.client.browse(&queue).filter(filter);
@@ -268,14 +264,15 @@ fn part_text(part: &Part, now_ms: u64) -> String {
 mod tests {
     use super::*;
     use crate::message_text::tests::message;
+    use crate::test_views::view;
 
     #[test]
     fn a_schedule_begins_with_what_is_due_first_wherever_it_stands() {
         let due = |at_ms| {
-            MessageDetails::from(quorate_client::MessageInfo {
+            MessageDetails::from(view!(quorate_client::MessageInfo {
                 ready_at_ms: Some(at_ms),
                 ..message(MessageState::Delayed)
-            })
+            }))
         };
         let mut kept = Vec::new();
         assert_eq!(keep_soonest(&mut kept, vec![due(9), due(4), due(7)], 2), 1);

@@ -198,7 +198,7 @@ impl Session<'_> {
             if self.args.until_empty {
                 let queue = self.context.client.queue_details(&self.args.queue).await;
                 let queue = queue.map_err(Failure::of_queue(&self.args.queue))?;
-                if queue.info.counts.ready == 0 && queue.partial.is_none() {
+                if queue.counts.ready == 0 && queue.partial.is_none() {
                     // On a slow link, messages that are leased to this consumer may still be arriving.
                     if self.context.client.transferred_bytes() != transferred_bytes {
                         continue;
@@ -211,9 +211,9 @@ impl Session<'_> {
     }
 
     /// Reports why `--until-empty` waits, once per cause.
-    fn tell_obstacle(&mut self, queue: &quorate_client::QueueDetails) {
+    fn tell_obstacle(&mut self, queue: &quorate_client::QueueInfo) {
         let (name, quoted) = (&self.args.queue, quoted(&self.args.queue));
-        let why = match (queue.partial, queue.info.paused) {
+        let why = match (queue.partial, queue.paused) {
             (Some(_), _) => Some("has a partition that does not answer; waiting for it".to_owned()),
             (_, true) => Some(format!(
                 "is paused and not empty; waiting for `quorate queue resume {quoted}`"

@@ -324,9 +324,10 @@ mod tests {
     use quorate_client::{Binding, Destination, HeaderMatch};
 
     use super::*;
+    use crate::test_views::view;
 
     fn orders() -> ExchangeInfo {
-        ExchangeInfo {
+        view!(ExchangeInfo {
             name: "orders".to_owned(),
             kind: Some(ExchangeKind::Topic),
             settings: ExchangeSettings {
@@ -342,7 +343,7 @@ mod tests {
                 Binding::new("orders", Destination::exchange("audit"))
                     .headers(HeaderMatch::any().header("eu", "yes").present("vat")),
             ],
-        }
+        })
     }
 
     #[test]

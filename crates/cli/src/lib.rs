@@ -81,6 +81,8 @@ mod settle;
 mod status;
 mod stream;
 mod table;
+#[cfg(test)]
+mod test_views;
 mod timestamp;
 mod token;
 mod trace;
@@ -147,8 +149,7 @@ pub enum Command {
     /// Show, delete, move or reschedule individual messages
     Message(message::MessageArgs),
     /// List delayed messages; `cron` manages schedules
-    #[command(name = "delayed", alias = "schedule")]
-    Schedule(browse::ScheduleArgs),
+    Delayed(browse::DelayedArgs),
     /// Requeue dead letters, or undo a redrive
     Redrive(redrive::RedriveArgs),
     /// Publish acked messages again from a queue's history, or those of a stream to a queue
@@ -280,7 +281,7 @@ impl Command {
             Command::Reader(args) => &args.options,
             Command::Browse(args) => &args.options,
             Command::Message(args) => &args.options,
-            Command::Schedule(args) => &args.options,
+            Command::Delayed(args) => &args.options,
             Command::Redrive(args) => &args.options,
             Command::Replay(args) => &args.options,
             Command::Trace(args) => &args.options,
@@ -320,7 +321,7 @@ impl Command {
             Command::Reader(args) => readers::run(args, context).await,
             Command::Browse(args) => browse::run(args, context).await,
             Command::Message(args) => message::run(args, context).await,
-            Command::Schedule(args) => browse::delayed(args, context).await,
+            Command::Delayed(args) => browse::delayed(args, context).await,
             Command::Redrive(args) => redrive::run(args, context).await,
             Command::Replay(args) => replay::run(args, context).await,
             Command::Trace(args) => trace::run(args, context).await,
@@ -489,7 +490,7 @@ mod tests {
             "trace --header novalue",
             "transact",
             "transact --publish nobody",
-            "schedule list",
+            "delayed list",
             "ack",
             "extend t1",
             "lease jobs --max 0",
@@ -507,7 +508,6 @@ mod tests {
             "placement move jobs --cancel",
             "placement move --cancel --to big",
             "placement move --cancel --dry-run",
-            "placement recover orders",
         ] {
             let error = parse(line).expect_err(line);
             assert_eq!(error.exit_code(), 2, "{line}");

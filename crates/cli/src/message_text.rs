@@ -209,63 +209,47 @@ pub(crate) mod tests {
     use crate::json;
 
     use super::*;
+    use crate::test_views::view;
 
     pub(crate) fn message(state: MessageState) -> MessageInfo {
-        MessageInfo {
+        view!(MessageInfo {
             message_id: "17-0".to_owned(),
             queue: "jobs".to_owned(),
             position: 5,
             state,
-            ready_at_ms: None,
-            lease: None,
-            priority: 0,
-            group: None,
-            dedup_id: None,
-            attempts: 0,
-            grants: 0,
             published_at_ms: 1_000,
-            expires_at_ms: None,
             content_bytes: 12,
-            first_error: None,
-            last_error: None,
-            dead: None,
-            dead_letter: None,
-            redrive: None,
-            body: None,
-            headers: Default::default(),
-            exchange: None,
-            routing_key: None,
-        }
+        })
     }
 
     fn every_state() -> Vec<MessageInfo> {
-        let delayed = MessageInfo {
+        let delayed = view!(MessageInfo {
             ready_at_ms: Some(121_000),
             dedup_id: Some("order-9".to_owned()),
             ..message(MessageState::Delayed)
-        };
-        let leased = MessageInfo {
-            lease: Some(LeaseInfo {
+        });
+        let leased = view!(MessageInfo {
+            lease: Some(view!(LeaseInfo {
                 session: Some(7),
                 consumer: Some(1),
                 node_id: Some(3),
                 since_ms: 60_000,
                 until_ms: 90_000,
                 fence: 4,
-            }),
+            })),
             group: Some("tenant-a".to_owned()),
             ..message(MessageState::Leased)
-        };
-        let dead = MessageInfo {
+        });
+        let dead = view!(MessageInfo {
             attempts: 5,
             last_error: Some("no\nsuch picture".to_owned()),
-            dead: Some(DeadInfo {
+            dead: Some(view!(DeadInfo {
                 reason: "max-deliveries".to_owned(),
                 since_ms: 2_000,
                 backlog: true,
-            }),
+            })),
             ..message(MessageState::Dead)
-        };
+        });
         vec![message(MessageState::Ready), delayed, leased, dead]
     }
 
@@ -284,21 +268,21 @@ MESSAGE  STATE    PUBLISHED  SIZE  PRIORITY  ATTEMPTS  ABOUT
 
     #[test]
     fn a_message_is_shown_with_its_past_and_its_body() {
-        let message = MessageInfo {
-            dead_letter: Some(DeadLetterInfo {
+        let message = view!(MessageInfo {
+            dead_letter: Some(view!(DeadLetterInfo {
                 origin_queue: "jobs".to_owned(),
                 reason: "rejected".to_owned(),
                 attempts: 2,
                 first_error: None,
                 last_error: Some("too \x1b[31mred\nheader x=y".to_owned()),
                 at_ms: 1_500,
-            }),
+            })),
             body: Some("resize 17.png\nnow".into()),
             headers: [("trace".to_owned(), "a1b2".to_owned())].into(),
             exchange: Some("orders".to_owned()),
             routing_key: Some("eu.paid".to_owned()),
             ..message(MessageState::Ready)
-        };
+        });
         let expected = "\
 message           17-0
 queue             jobs
@@ -351,10 +335,10 @@ header            trace=a1b2
             value.get("body").is_none() && value.get("headers").is_none(),
             "{value}"
         );
-        let full = MessageInfo {
+        let full = view!(MessageInfo {
             body: Some(b"\xff".as_slice().into()),
             ..ready.clone()
-        };
+        });
         assert_eq!(json(full)["body_base64"], "/w==");
     }
 }

@@ -9,17 +9,17 @@ use std::time::Duration;
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use quorate_client::Client;
-use quorate_client::placement::{Placement, Recovery, Replica, Shard};
+use quorate_client::placement::{Placement, Replica, Shard};
 use serde_json::json;
 
 use self::progress::Progress;
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure, quoted};
+use crate::json;
 use crate::json::monitoring::Extended;
 use crate::options::{Context, Options};
 use crate::table::{Align, pairs, table, wrapped};
 use crate::values::bytes;
-use crate::{cluster, json};
 
 /// Arguments of `placement`.
 #[derive(Debug, Args)]
@@ -75,21 +75,6 @@ enum PlacementCommand {
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         name: String,
     },
-    /// Restart one shard that has lost its majority for good, which `cluster recover` does for all; this can lose confirmed messages
-    #[command(after_help = "Example:\n  quorate placement recover 3 --force")]
-    Recover {
-        /// Id of the shard, as `quorate cluster status` names it
-        shard: u32,
-        /// Id, name or client address of the node whose replica is kept [default: the running one with the latest log]
-        #[arg(long)]
-        node: Option<String>,
-        /// Start without messages, because no replica is left
-        #[arg(long, conflicts_with = "node")]
-        empty: bool,
-        /// Accept the loss of messages; without it, nothing is changed
-        #[arg(long)]
-        force: bool,
-    },
 }
 
 /// How long `create` waits for the shards, unless `--timeout` is given.
@@ -126,22 +111,6 @@ pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Fa
         }
         PlacementCommand::Move(args) => moves::run(args, context).await,
         PlacementCommand::Default { name } => set_default(name, context).await,
-        PlacementCommand::Recover {
-            shard,
-            node,
-            empty,
-            force,
-        } => {
-            if !force {
-                return Err(unconfirmed(shard, empty));
-            }
-            let recovery = match node {
-                Some(node) => Recovery::FromNode(cluster::resolve(&node, context).await?),
-                None if empty => Recovery::Empty,
-                None => Recovery::FromBestReplica,
-            };
-            recover(shard, recovery, context).await
-        }
     }
 }
 
@@ -185,7 +154,7 @@ pub(crate) async fn is_partitioned(queue: &str, context: &Context) -> bool {
             .await
             .ok()?
             .settings
-            .placement()?;
+            .placement?;
         Some(
             context
                 .client
@@ -415,32 +384,6 @@ async fn set_default(placement: String, context: &Context) -> Result<(), Failure
     context
         .output
         .show(|| json::DefaultPlacement { vhost, placement }, || text)
-}
-
-fn unconfirmed(shard: u32, is_empty: bool) -> Failure {
-    let loss = match is_empty {
-        false => "loses the confirmed changes that the kept replica lacks",
-        true => "with --empty loses all its messages",
-    };
-    Failure::Usage(format!(
-        "recovering shard {shard} {loss}; start its nodes if you can, or else repeat the command with --force"
-    ))
-}
-
-async fn recover(shard: u32, recovery: Recovery, context: &Context) -> Result<(), Failure> {
-    let node_id = context.client.cluster().recover_shard(shard, recovery).await?;
-    let members = context
-        .client
-        .cluster()
-        .status()
-        .await
-        .map_or_default(|it| it.members);
-    let member = members.iter().find(|member| member.node_id == node_id);
-    let node = member.map_or_else(|| node_id.to_string(), |member| escaped_line(&member.name));
-    context.output.show(
-        || json::ShardRecovered { shard, node_id: node_id.to_string() },
-        || format!("shard {shard} restarts on node {node}; `quorate cluster status` shows when it has all replicas\n"),
-    )
 }
 
 /// The messages of these shards and their size, unless one is unavailable.

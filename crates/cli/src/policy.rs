@@ -1,7 +1,7 @@
 //! `quorate policy …`, and the text that shows the policies of a queue or an exchange.
 
 use clap::{Args, Subcommand};
-use quorate_client::{AppliedPolicies, Policy, PolicyKind, SettingSource, SettingValues};
+use quorate_client::{AppliedPolicies, Policy, PolicyKind, QueueSettings, SettingSource};
 use serde_json::{Map, Value, json};
 
 use crate::exit::Failure;
@@ -104,7 +104,7 @@ fn definition_part(text: &str) -> Result<Definition, String> {
     Ok(Map::from_iter([(key.to_owned(), value)]))
 }
 
-fn definition(parts: Vec<Definition>, settings: &SettingValues) -> Result<String, Failure> {
+fn definition(parts: Vec<Definition>, settings: &QueueSettings) -> Result<String, Failure> {
     let mut all = json::given_settings(settings);
     for (key, value) in parts.into_iter().flatten() {
         let (key, value) =
@@ -233,7 +233,7 @@ mod tests {
         let parts = ["message-ttl=7 days", "expires=60000", "max-length-bytes=1KiB"].map(definition_part);
         let parts = parts.into_iter().collect::<Result<_, _>>().unwrap();
         let all: Value =
-            serde_json::from_str(&definition(parts, &SettingValues::default()).unwrap()).unwrap();
+            serde_json::from_str(&definition(parts, &QueueSettings::default()).unwrap()).unwrap();
         assert_eq!(
             all,
             serde_json::json!({ "message-ttl": 604_800_000, "expires": 60_000, "max-length-bytes": 1_024 })

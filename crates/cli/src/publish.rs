@@ -110,7 +110,7 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
 async fn check_replaces(args: &PublishArgs, context: &Context) -> Result<(), Failure> {
     if let Subject::Queue(queue) = args.subject()
         && let Ok(details) = context.client.queue_details(&queue).await
-        && details.settings.dedup_mode().as_deref() != Some("replace")
+        && details.settings.dedup_mode.as_deref() != Some("replace")
     {
         return Err(Failure::Usage(format!(
             "--cancel needs a queue whose --dedup-mode is replace, and {queue} has another mode; `quorate message delete` removes a message from any queue"

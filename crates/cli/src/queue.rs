@@ -5,10 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use futures_util::StreamExt as _;
 use quorate_client::monitoring::QueueActivity;
-use quorate_client::{
-    Commit, Explanation, ListedQueue, MessageState, Partial, QueueDetails, QueueInfo, SettingValues,
-    SideEffect,
-};
+use quorate_client::{Commit, Explanation, MessageState, Partial, QueueInfo, QueueSettings, SideEffect};
 use serde_json::{Value, json};
 
 use crate::body::{escaped, escaped_line};
@@ -157,8 +154,8 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
     }
 }
 
-async fn declare(queue: &str, settings: SettingValues, context: &Context) -> Result<(), Failure> {
-    let call = context.client.declare_queue(queue).setting_values(settings);
+async fn declare(queue: &str, settings: QueueSettings, context: &Context) -> Result<(), Failure> {
+    let call = context.client.declare_queue(queue).settings(settings);
     let declared = call.send().await.map_err(Failure::of_queue(queue))?;
     context.output.show(
         || {
@@ -179,18 +176,17 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let (mut rows, activities) = (Vec::new(), tokio::sync::OnceCell::new());
     while let Some(queue) = queues.next().await {
         let queue = queue?;
-        // Read once the cluster has answered. A node of release 0.2.0 reports none.
+        // Read once the cluster has answered.
         let all = activities
             .get_or_init(|| context.client.queue_activity(None))
             .await;
         let activity = all
             .as_ref()
             .ok()
-            .map(|all| all.get(&queue.info.name).cloned().unwrap_or_default());
+            .map(|all| all.get(&queue.name).cloned().unwrap_or_default());
         if context.output.is_json() {
-            let base = json::listed_queue(&queue);
             context.output.line(&Extended {
-                base,
+                base: &queue,
                 more: activity.as_ref().map(Activity::from),
             })?;
         } else {
@@ -225,21 +221,21 @@ async fn why_no_queues(context: &Context) -> String {
     ))
 }
 
-fn row(listed: &ListedQueue, activity: Option<&QueueActivity>) -> [String; 12] {
-    let (queue, counts) = (&listed.info, &listed.info.counts);
+fn row(queue: &QueueInfo, activity: Option<&QueueActivity>) -> [String; 12] {
+    let counts = &queue.counts;
     let known = |cell| {
-        if listed.partial.is_some_and(|it| it.age.is_none()) {
+        if queue.partial.is_some_and(|it| it.age.is_none()) {
             "?".to_owned()
         } else {
             cell
         }
     };
     let [rate_in, rate_out, drain] = activity_cells(queue, activity).map(known);
-    let mut about = policy::names(&listed.policies);
+    let mut about = policy::names(&queue.policies);
     about.extend(queue.paused.then(|| "paused".to_owned()));
-    about.extend(listed.partial.map(partial_text));
+    about.extend(queue.partial.map(partial_text));
     let of_queue = |cell| {
-        if listed.settings.is_stream() {
+        if queue.settings.is_stream() {
             "-".to_owned()
         } else {
             cell
@@ -256,7 +252,11 @@ fn row(listed: &ListedQueue, activity: Option<&QueueActivity>) -> [String; 12] {
         rate_in,
         of_queue(rate_out),
         of_queue(drain),
-        listed.settings.queue_type().unwrap_or_else(|| "-".to_owned()),
+        queue
+            .settings
+            .queue_type
+            .clone()
+            .unwrap_or_else(|| "-".to_owned()),
         about.join(", "),
     ]
 }
@@ -326,7 +326,7 @@ async fn show(queue: &str, context: &Context) -> Result<(), Failure> {
     };
     let json = || {
         let mut value = json!(Extended {
-            base: json::queue_details(&details),
+            base: json::DeclaredQueue::from(details.clone()),
             more: activity.as_ref().map(Activity::from),
         });
         if has_kept {
@@ -358,12 +358,11 @@ async fn consumers(queue: &str, context: &Context) -> Result<(), Failure> {
 }
 
 fn show_text(
-    details: &QueueDetails,
+    queue: &QueueInfo,
     activity: Option<&QueueActivity>,
     vhost: Option<&str>,
     now_ms: u64,
 ) -> String {
-    let queue = &details.info;
     let counts = &queue.counts;
     let mut about = vec![("queue", queue.name.clone())];
     if queue.paused {
@@ -372,33 +371,38 @@ fn show_text(
             hint::with_vhost("no messages are delivered until `quorate queue resume`", vhost),
         ));
     }
-    about.extend(details.partial.map(|partial| ("partial", partial_text(partial))));
-    let settings = settings_pairs(&details.settings);
+    about.extend(queue.partial.map(|partial| ("partial", partial_text(partial))));
+    let settings = settings_pairs(&queue.settings);
     about.extend(settings.iter().map(|(name, text)| (name.as_str(), text.clone())));
+    let declaration = queue.declaration.clone().unwrap_or_default();
     let flags = [
-        (details.exclusive, "exclusive", "deleted when its connection ends"),
         (
-            details.auto_delete,
+            declaration.exclusive,
+            "exclusive",
+            "deleted when its connection ends",
+        ),
+        (
+            declaration.auto_delete,
             "auto-delete",
             "deleted when its last consumer leaves",
         ),
         (
-            details.transient,
+            declaration.transient,
             "transient",
             "declared as not durable, but replicated",
         ),
     ];
     let flags = flags.into_iter().filter(|(is_set, ..)| *is_set);
     about.extend(flags.map(|(_, name, meaning)| (name, meaning.to_owned())));
-    let arguments = details.arguments.iter();
+    let arguments = declaration.arguments.iter();
     about.extend(arguments.map(|(name, value)| ("argument", format!("{name}={value}"))));
-    let head = pairs(&about) + &policy::sources_text(&details.policies);
-    if details.partial.is_some_and(|it| it.age.is_none()) {
+    let head = pairs(&about) + &policy::sources_text(&queue.policies);
+    if queue.partial.is_some_and(|it| it.age.is_none()) {
         return head;
     }
     let count = |count: u64| count.to_string();
     let [rate_in, rate_out, drain] = activity_cells(queue, activity);
-    if details.settings.is_stream() {
+    if queue.settings.is_stream() {
         let totals = pairs(&[
             ("published", format!("{}, now {rate_in}/s", counts.published)),
             ("removed by age", count(counts.expired)),
@@ -454,7 +458,7 @@ fn show_text(
         ("dropped", count(counts.dropped)),
         ("deleted", count(counts.deleted)),
         ("moved", count(counts.moved)),
-        ("replaced", count(details.replaced)),
+        ("replaced", count(counts.replaced)),
         ("redelivered", count(counts.redelivered)),
         ("duplicates", count(counts.duplicates)),
     ]);
@@ -479,7 +483,7 @@ async fn explain(queue: &str, context: &Context) -> Result<(), Failure> {
     }
     context
         .output
-        .show(|| json::explanation(&explanation), || explain_text(&explanation))
+        .show(|| &explanation, || explain_text(&explanation))
 }
 
 fn explain_text(explanation: &Explanation) -> String {
@@ -502,11 +506,8 @@ fn explain_text(explanation: &Explanation) -> String {
     text
 }
 
-async fn update(queue: &str, settings: SettingValues, context: &Context) -> Result<(), Failure> {
-    let call = context
-        .client
-        .update_queue(queue)
-        .setting_values(settings.clone());
+async fn update(queue: &str, settings: QueueSettings, context: &Context) -> Result<(), Failure> {
+    let call = context.client.update_queue(queue).settings(settings.clone());
     let updated = context.client.with_side_effects(Some(queue), call.send()).await;
     let (commit, effects) = updated.map_err(Failure::of_queue(queue))?;
     // The update is done, so a failure of this read must not fail the command.
@@ -607,12 +608,13 @@ pub(crate) fn show_deleted(
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{Obstacle, Overflow, QueueCounts, QueueSettings};
+    use quorate_client::{Obstacle, Overflow, QueueCounts};
 
     use super::*;
+    use crate::test_views::view;
 
     fn jobs() -> QueueInfo {
-        QueueInfo {
+        view!(QueueInfo {
             name: "jobs".to_owned(),
             id: 3,
             settings: QueueSettings {
@@ -627,19 +629,17 @@ mod tests {
                 backoff_max: Some(Duration::from_secs(60)),
                 ..Default::default()
             },
-            counts: QueueCounts {
+            counts: view!(QueueCounts {
                 ready: 7,
                 dead: 3,
                 dead_letter_backlog: 2,
                 consumers: 2,
                 bytes: 2048,
-                ..Default::default()
-            },
+            }),
             paused: true,
             oldest_ready_published_at_ms: Some(1_000),
             active_consumer: Some("worker 1".to_owned()),
-            ..Default::default()
-        }
+        })
     }
 
     #[test]
@@ -648,8 +648,7 @@ mod tests {
 QUEUE  READY  DELAYED  LEASED  DEAD     SIZE  CONSUMERS  IN/S  OUT/S  DRAIN  TYPE  ABOUT
 jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  -     paused
 ";
-        let mut listed = ListedQueue::default();
-        listed.info = jobs();
+        let mut listed = jobs();
         assert_eq!(
             list_text(&[row(&listed, Some(&QueueActivity::default()))]),
             expected
@@ -663,9 +662,7 @@ jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  -  
 
     #[test]
     fn a_queue_is_shown_with_its_limits_in_words() {
-        let mut details = QueueDetails::default();
-        details.info = jobs();
-        details.settings = jobs().settings.into();
+        let mut details = jobs();
         let text = show_text(&details, None, None, 91_000);
         for line in [
             "paused            no messages are delivered until `quorate queue resume`",
@@ -688,30 +685,29 @@ jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  -  
 
     #[test]
     fn an_explanation_names_what_is_in_the_way() {
-        let mut explanation = Explanation {
+        let mut explanation = view!(Explanation {
             queue: jobs(),
             obstacles: vec![
-                Obstacle {
+                view!(Obstacle {
                     kind: "paused".to_owned(),
                     message: "the queue is paused".to_owned(),
-                    ..Default::default()
-                },
-                Obstacle {
+                }),
+                view!(Obstacle {
                     kind: "delayed".to_owned(),
                     message: "4 messages are not due yet; the first is in 30 s".to_owned(),
                     messages: 4,
                     until_ms: Some(31_000),
-                },
+                }),
             ],
             read_index: 9,
-        };
+        });
         let expected = "\
 queue jobs: 7 ready, 0 delayed, 0 leased, 3 dead; consumers: 2; as of log index 9
 - paused: the queue is paused
 - delayed: 4 messages are not due yet; the first is in 30 s
 ";
         assert_eq!(explain_text(&explanation), expected);
-        let value = json!(json::explanation(&explanation));
+        let value = json!(explanation);
         assert_eq!(value["obstacles"][1]["until_ms"], 31_000);
         assert_eq!(
             (&value["read_index"], &value["queue"]["name"]),
@@ -723,7 +719,7 @@ queue jobs: 7 ready, 0 delayed, 0 leased, 3 dead; consumers: 2; as of log index 
 
     #[test]
     fn a_queue_in_json() {
-        let value = json!(json::Queue::from(&jobs()));
+        let value = json!(jobs());
         assert_eq!(value["settings"]["lease_ms"], 30_000);
         assert_eq!(value["settings"]["overflow"], "drop-head");
         assert_eq!(value["counts"]["ready"], 7);

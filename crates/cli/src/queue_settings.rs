@@ -5,9 +5,7 @@ use std::time::Duration;
 use clap::builder::{BoolishValueParser, EnumValueParser, StringValueParser, TypedValueParser as _};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches, ValueEnum, value_parser};
-use quorate_client::{
-    Overflow, QUEUE_SETTINGS, QueueSettings, Setting, SettingKind, SettingValue, SettingValues,
-};
+use quorate_client::{Overflow, QUEUE_SETTINGS, QueueSettings, Setting, SettingKind, SettingValue};
 
 use crate::body::escaped;
 use crate::exchange::dedup_text;
@@ -18,7 +16,7 @@ const NO_WEIGHTS: &str = "no-group-weights";
 
 /// The settings of `queue declare`, `queue update` and `policy set`.
 #[derive(Debug, Default)]
-pub(crate) struct SettingsArgs(pub(crate) SettingValues);
+pub(crate) struct SettingsArgs(pub(crate) QueueSettings);
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum OverflowArg {
@@ -31,9 +29,7 @@ enum OverflowArg {
 impl SettingsArgs {
     /// Rejects a dead-letter key without an exchange. Only for a declare: an update may rely on the existing exchange.
     pub(crate) fn check_new(&self) -> Result<(), Failure> {
-        if named(&self.0.dead_letter_routing_key()).is_some()
-            && named(&self.0.dead_letter_exchange()).is_none()
-        {
+        if named(&self.0.dead_letter_routing_key).is_some() && named(&self.0.dead_letter_exchange).is_none() {
             let problem =
                 "--dead-letter-key needs --dead-letter-exchange: it is the routing key for that exchange";
             return Err(Failure::Usage(problem.to_owned()));
@@ -162,9 +158,8 @@ fn limit(number: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<Set
 }
 
 /// All settings that the queue's type has, with their names. Related settings share a line.
-pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
-    let settings = &QueueSettings::from(values.clone());
-    let is_stream = values.is_stream();
+pub(crate) fn settings_pairs(settings: &QueueSettings) -> Vec<(String, String)> {
+    let is_stream = settings.is_stream();
     let pairs = QUEUE_SETTINGS
         .iter()
         .filter(|it| it.applies(is_stream))
@@ -172,34 +167,34 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
             let (name, text) = match setting.flag {
                 "keep-acked" => (
                     setting.flag,
-                    match values.keep_acked()? {
+                    match settings.keep_acked? {
                         Duration::ZERO => "off".to_owned(),
-                        age => format!("for {}, up to {}", span(age), bytes(values.keep_bytes()?)),
+                        age => format!("for {}, up to {}", span(age), bytes(settings.keep_bytes?)),
                     },
                 ),
                 "lease" => (
                     "lease",
-                    value_text(setting.kind, values.get(setting))
+                    value_text(setting.kind, settings.get(setting))
                         + " (not for AMQP, which has no timeout by default)",
                 ),
                 "dead-letter" => ("dead letters to", dead_letter_text(settings)),
-                "placement" => ("placement", values.placement()?),
+                "placement" => ("placement", settings.placement.clone()?),
                 "backoff-initial" => ("backoff", backoff_text(settings)),
                 "priority-ageing" => ("priorities", priorities_text(settings)),
                 "group-concurrency" => ("groups", groups_text(settings)),
                 "single-active-consumer" => ("active consumers", active_consumers_text(settings)),
-                "dedup-window" if values.dedup_mode().as_deref() == Some("replace") => (
+                "dedup-window" if settings.dedup_mode.as_deref() == Some("replace") => (
                     "dedup",
-                    match values.dedup_delay_max().unwrap_or_default() {
+                    match settings.dedup_delay_max.unwrap_or_default() {
                         Duration::ZERO => "replaces the waiting message".to_owned(),
                         max => format!("replaces the waiting message, which waits at most {}", span(max)),
                     },
                 ),
                 "dedup-window" => ("dedup", dedup_text(settings.dedup_window, settings.dedup_max_ids)),
-                "rate-limit" => ("rate limit", rate_text(values.rate_limit(), values.rate_burst())),
+                "rate-limit" => ("rate limit", rate_text(&settings.rate_limit, settings.rate_burst)),
                 "group-rate-limit" => (
                     "group rate limit",
-                    rate_text(values.group_rate_limit(), values.group_rate_burst()),
+                    rate_text(&settings.group_rate_limit, settings.group_rate_burst),
                 ),
                 "dead-letter-exchange"
                 | "dead-letter-key"
@@ -214,11 +209,11 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
                 | "group-rate-burst" => {
                     return None;
                 }
-                flag => (flag, value_text(setting.kind, values.get(setting))),
+                flag => (flag, value_text(setting.kind, settings.get(setting))),
             };
             Some((name.replace('-', " "), text))
         });
-    let queue_type = values.queue_type().map(|name| ("type".to_owned(), name));
+    let queue_type = settings.queue_type.clone().map(|name| ("type".to_owned(), name));
     queue_type.into_iter().chain(pairs).collect()
 }
 
@@ -286,9 +281,8 @@ fn groups_text(settings: &QueueSettings) -> String {
     }
 }
 
-fn rate_text(rate: Option<String>, burst: Option<u32>) -> String {
-    // Only a node that does not know rate limits omits the burst.
-    match (named(&rate), burst) {
+fn rate_text(rate: &Option<String>, burst: Option<u32>) -> String {
+    match (named(rate), burst) {
         (_, None) => "-".to_owned(),
         (None, Some(0)) => "unlimited".to_owned(),
         (None, Some(burst)) => format!("unlimited (burst {burst} has no effect without a rate)"),
@@ -309,7 +303,7 @@ mod tests {
     use super::*;
 
     fn text(settings: &QueueSettings, name: &str) -> String {
-        let pairs = settings_pairs(&settings.clone().into());
+        let pairs = settings_pairs(settings);
         let found = pairs.into_iter().find(|(found, _)| *found == name);
         found.map_or_else(String::new, |(_, text)| text)
     }

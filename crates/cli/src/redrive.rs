@@ -304,22 +304,22 @@ async fn undo(queue: &str, redrive: u64, context: &Context) -> Result<(), Failur
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_views::view;
 
     fn refused(message_id: &str) -> OperateResult {
-        OperateResult {
+        view!(OperateResult {
             message_id: message_id.to_owned(),
             result: Err(Error::Invalid("queue later is full".to_owned())),
-        }
+        })
     }
 
     fn batch(redriven: u64, queues: &[&str], refused: Vec<OperateResult>) -> RedriveBatch {
-        RedriveBatch {
+        view!(RedriveBatch {
             redrive: Some(1_234),
             redriven,
             queues: queues.iter().map(|queue| (*queue).to_owned()).collect(),
             refused,
-            ..Default::default()
-        }
+        })
     }
 
     #[test]

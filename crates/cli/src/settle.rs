@@ -154,16 +154,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::test_views::view;
 
     #[test]
     fn each_lease_has_its_line() {
         let settled = json::settlement(
             "t",
             "extended",
-            &Ok(Settled {
+            &Ok(view!(Settled {
                 leased_until_ms: Some(5),
-                ..Settled::default()
-            }),
+            })),
         );
         assert_eq!(
             settled,

@@ -510,15 +510,15 @@ mod tests {
 
     use super::*;
     use crate::json::member_id;
+    use crate::test_views::view;
 
     fn member(node_id: u64, name: &str, client_address: &str) -> Member {
-        Member {
+        view!(Member {
             node_id,
             name: name.to_owned(),
             client_address: client_address.to_owned(),
             voter: true,
-            ..Default::default()
-        }
+        })
     }
 
     fn cluster() -> Answers {
@@ -527,7 +527,7 @@ mod tests {
             member(22, "b", "h:2"),
             member(33, "b", "h:3"),
         ];
-        let leader = NodeStatus {
+        let leader = view!(NodeStatus {
             cluster_id: "c0ffee".to_owned(),
             node_id: 11,
             role: "leader".to_owned(),
@@ -535,8 +535,7 @@ mod tests {
             members,
             version: "0.1.0".to_owned(),
             uptime: Duration::from_millis(61_400),
-            ..Default::default()
-        };
+        });
         let silent = Err(Error::Unreachable {
             who: CallTarget::Node("h:2".to_owned()),
             cause: "connection refused".to_owned(),
@@ -600,12 +599,11 @@ mod tests {
     fn leaders(terms: &[u64]) -> Answers {
         let node = |(node_id, term): (u64, &u64)| {
             let mut node = NodeDetails::default();
-            node.status = NodeStatus {
+            node.status = view!(NodeStatus {
                 node_id,
                 role: "leader".to_owned(),
                 term: *term,
-                ..NodeStatus::default()
-            };
+            });
             (format!("h:{node_id}"), Ok(node))
         };
         (1..).zip(terms).map(node).collect()
@@ -643,14 +641,13 @@ mod tests {
         let survivor = |node_id: u64, last_log_term, last_log_index, members: u64| {
             let mut node = NodeDetails::default();
             node.last_log_term = last_log_term;
-            node.status = NodeStatus {
+            node.status = view!(NodeStatus {
                 node_id,
                 last_log_index,
                 members: (1..=members)
                     .map(|id| member(id, &format!("n{id}"), ""))
                     .collect(),
-                ..NodeStatus::default()
-            };
+            });
             (format!("h:{node_id}"), Ok(node))
         };
         let text = lost_majority_text(&vec![survivor(1, 3, 10, 5), survivor(2, 2, 99, 4)]).unwrap();

@@ -284,36 +284,36 @@ mod tests {
     use quorate_client::{CallTarget, Error, JournalGap};
 
     use super::*;
+    use crate::test_views::view;
 
     fn event(message_id: &str, log_index: u64, at_ms: u64, change: &str) -> TraceEvent {
-        TraceEvent {
+        view!(TraceEvent {
             message_id: message_id.to_owned(),
             log_index,
             at_ms,
             queue: "jobs".to_owned(),
             change: change.to_owned(),
-            ..Default::default()
-        }
+        })
     }
 
     fn node(begins_at_index: u64) -> TracedNode {
-        TracedNode {
+        view!(TracedNode {
             address: "h:1".to_owned(),
             node_id: 3,
             begins_at_index,
             begins_at_ms: 100,
             read_index: 120,
-        }
+        })
     }
 
     fn trace() -> Trace {
         let events = vec![
-            TraceEvent {
+            view!(TraceEvent {
                 exchange: Some("orders".to_owned()),
                 dedup_id: Some("order-9".to_owned()),
                 ..event("100-0", 100, 1_000, "published")
-            },
-            TraceEvent {
+            }),
+            view!(TraceEvent {
                 attempt: Some(1),
                 session: Some(7),
                 consumer: Some(1),
@@ -322,32 +322,32 @@ mod tests {
                 took_ms: Some(250),
                 until_ms: Some(31_000),
                 ..event("100-0", 101, 1_250, "leased")
-            },
-            TraceEvent {
+            }),
+            view!(TraceEvent {
                 error: Some("no\nsuch picture".to_owned()),
                 until_ms: Some(4_000),
                 ..event("100-0", 102, 4_000, "nacked")
-            },
-            TraceEvent {
+            }),
+            view!(TraceEvent {
                 reason: Some("max-deliveries".to_owned()),
                 error: Some("no\nsuch picture".to_owned()),
                 queues: vec!["failed".to_owned()],
                 ..event("100-0", 102, 4_000, "dead-lettered")
-            },
-            TraceEvent {
+            }),
+            view!(TraceEvent {
                 queue: "failed".to_owned(),
                 queues: vec!["jobs".to_owned()],
                 ..event("100-0", 102, 4_000, "arrived")
-            },
-            TraceEvent {
+            }),
+            view!(TraceEvent {
                 client: Some(5),
                 attempt: Some(2),
                 ..event("99-0", 99, 500, "leased")
-            },
+            }),
         ];
-        Trace {
+        view!(Trace {
             events,
-            gaps: vec![JournalGap { from: 40, to: 50 }],
+            gaps: vec![view!(JournalGap { from: 40, to: 50 })],
             truncated: true,
             nodes: vec![node(0), node(17)],
             failed: vec![(
@@ -358,7 +358,7 @@ mod tests {
                     request_id: None,
                 },
             )],
-        }
+        })
     }
 
     #[test]
@@ -418,10 +418,10 @@ h:2 does not answer: connection refused
         );
         assert!(advice.contains("did not answer"), "{advice}");
 
-        let whole = TracedNode {
+        let whole = view!(TracedNode {
             begins_at_ms: 0,
             ..node(1)
-        };
+        });
         assert_eq!(begin_text(&whole), "log index 1");
 
         let failure = nothing(&Trace::default(), "message 1-0");

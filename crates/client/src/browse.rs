@@ -51,6 +51,7 @@ enum View {
 
 /// One page of a queue's messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Page {
     /// The messages, in queue order. A page can be short, or even empty, although more pages follow.
     pub messages: Vec<MessageInfo>,
@@ -91,7 +92,8 @@ pub struct MessageDetails {
 }
 
 /// A message in a queue, as returned by a browse.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct MessageInfo {
     /// The message id.
@@ -150,6 +152,7 @@ pub struct MessageInfo {
 
 /// The current lease on a message. A lease from `Client::lease` has no session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = MessageLease))]
 pub struct LeaseInfo {
     /// The session of the consumer that holds the lease.
@@ -170,6 +173,7 @@ pub struct LeaseInfo {
 
 /// Why and since when a message is in the dead set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = Dead))]
 pub struct DeadInfo {
     /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
@@ -444,7 +448,7 @@ impl From<MessageInfo> for MessageDetails {
 
 impl MessageInfo {
     /// The message id with the position, such as `17-0@5`. In place of a message id it selects exactly this copy, also
-    /// in a dead-letter queue that has received the message from several queues. Nodes before release 0.3.0 refuse it.
+    /// in a dead-letter queue that has received the message from several queues.
     #[must_use]
     pub fn copy_id(&self) -> String {
         format!("{}@{}", self.message_id, self.position)

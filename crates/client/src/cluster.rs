@@ -22,6 +22,7 @@ pub struct Cluster {
 
 /// A node's view of itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct NodeStatus {
     /// The cluster id in hexadecimal. Empty while the node belongs to no cluster.
@@ -165,6 +166,7 @@ pub struct DiskUse {
 
 /// Resource usage of a node's process since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Usage {
     /// User and system CPU time of all threads, with a resolution of 10 ms.
     pub cpu: Duration,
@@ -178,6 +180,7 @@ pub struct Usage {
 
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = ClusterMember))]
 pub struct Member {
     /// The node id, chosen at random when the node's store was created.
@@ -199,6 +202,7 @@ pub struct Member {
 
 /// A node's id and client address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = Leader))]
 pub struct NodeAddress {
     /// The node id.
@@ -404,7 +408,7 @@ impl Cluster {
         let answer = self.client.call_slow(request).await?;
         match answer.leader {
             Some(leader) => Ok(leader.into()),
-            // Release 0.2.0 names no leader if it stays the same.
+            // The node names no leader if it has not learned of another one within two seconds.
             None => Ok(self.status().await?.leader.unwrap_or_default()),
         }
     }
@@ -443,8 +447,8 @@ impl Cluster {
 impl From<v1::StatusResponse> for NodeDetails {
     fn from(mut wire: v1::StatusResponse) -> Self {
         Self {
-            machine_version: wire.machine_version.max(1),
-            machine_version_max: wire.machine_version_max.max(1),
+            machine_version: wire.machine_version,
+            machine_version_max: wire.machine_version_max,
             last_log_term: wire.last_log_term,
             diverged: wire.diverged.take(),
             not_ready: wire.not_ready.take(),

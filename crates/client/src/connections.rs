@@ -70,7 +70,7 @@ pub struct ConnectionInfo {
     pub received_bytes: u64,
     /// Bytes that the node has written to the socket.
     pub sent_bytes: u64,
-    /// The rate of `received_bytes` over the last 5 to 10 seconds. `None` if the node runs release 0.3.0 or earlier.
+    /// The rate of `received_bytes` over the last 5 to 10 seconds.
     pub received_bytes_per_second: Option<u64>,
     /// The same for `sent_bytes`.
     pub sent_bytes_per_second: Option<u64>,
@@ -176,12 +176,10 @@ pub struct ConsumerInfo {
     pub credit: u32,
     /// The current number of unsettled deliveries.
     pub in_flight: u32,
-    /// How long its leases last. `None` if they last until they are settled or the connection ends, or if the leader runs
-    /// release 0.2.0.
+    /// How long its leases last. `None` if they last until they are settled or the connection ends.
     #[cfg_attr(feature = "json", serde(rename = "lease_ms", serialize_with = "crate::json::optional_millis"), schema(value_type = Option<u64>))]
     pub lease: Option<Duration>,
-    /// When its oldest lease began, in cluster time (milliseconds since the Unix epoch). `None` if it holds none, or if the
-    /// leader runs release 0.2.0.
+    /// When its oldest lease began, in cluster time (milliseconds since the Unix epoch). `None` if it holds none.
     pub held_since_ms: Option<u64>,
     /// The configured name of its node. `None` if no node reported it in time.
     pub node_name: Option<String>,

@@ -33,7 +33,8 @@ pub struct Delivery {
 }
 
 /// The origin of a dead-lettered message, and why it was dead-lettered.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = DeadLetter))]
 pub struct DeadLetterInfo {
     /// The queue that the message came from.

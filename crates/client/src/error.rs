@@ -75,6 +75,7 @@ pub struct Refusal {
 
 /// The part that caused a transaction to be refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RefusedPart {
     /// The refused settlement or publish.
     pub part: TransactionPart,

@@ -15,7 +15,6 @@ use crate::message::{Commit, commit, given, millis};
 use crate::pages::pages;
 use crate::policy::AppliedPolicies;
 use crate::queue::Declared;
-use crate::setting::WithSettings;
 
 /// How an exchange matches messages to bindings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -55,6 +54,7 @@ pub struct ExchangeSettings {
 
 /// Settings, counts and bindings of an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ExchangeInfo {
     /// The exchange name.
     pub name: String,
@@ -302,12 +302,12 @@ impl DeclareExchange {
             placement: self.placement,
             ..self.settings.into()
         };
-        let request = WithSettings::of_exchange(settings, |settings| v1::DeclareExchangeRequest {
+        let request = v1::DeclareExchangeRequest {
             request_id: None,
             name: self.name,
             kind: self.kind.to_wire().into(),
-            settings,
-        });
+            settings: Some(settings),
+        };
         let answer = self.client.call(request).await?;
         Ok(Declared {
             commit: commit(answer.commit),
@@ -329,11 +329,11 @@ impl UpdateExchange {
             placement: self.placement,
             ..self.settings.into()
         };
-        let request = WithSettings::of_exchange(settings, |settings| v1::UpdateExchangeRequest {
+        let request = v1::UpdateExchangeRequest {
             request_id: None,
             name: self.name,
-            settings,
-        });
+            settings: Some(settings),
+        };
         Ok(commit(self.client.call(request).await?.commit))
     }
 }

@@ -6,7 +6,7 @@ use quorate_proto::v1;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::queue::QueueInfo;
+use crate::queue::{QueueInfo, read_at};
 use crate::wire::from_wire;
 
 /// How long to look for a leader before asking any node.
@@ -14,6 +14,8 @@ const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The reasons why a queue's messages are not being delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Explanation {
     /// The queue's settings and counts at the same log index.
     pub queue: QueueInfo,
@@ -25,6 +27,7 @@ pub struct Explanation {
 
 /// A condition that blocks delivery from a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Obstacle {
     /// `paused`, `empty`, `no-consumer`, `no-credit`, `isolation`, `groups-busy`, `delayed`,
@@ -67,10 +70,7 @@ impl Client {
         };
         let obstacles = answer.obstacles.into_iter().map(Obstacle::from);
         Ok(Explanation {
-            queue: QueueInfo {
-                read_index: answer.read_index,
-                ..answer.queue.unwrap_or_default().into()
-            },
+            queue: read_at(answer.queue.unwrap_or_default(), answer.read_index),
             obstacles: obstacles.collect(),
             read_index: answer.read_index,
         })

@@ -57,7 +57,7 @@ impl Failure {
             .filter(|address| !address.is_empty());
         let refusal = Refusal {
             reason,
-            message: explain_older_release(detail.message),
+            message: detail.message,
             retryable: detail.retryable,
             retry_after: (!after.is_zero()).then_some(after),
             context: detail.context,
@@ -140,16 +140,6 @@ impl Failure {
             overload: None,
         })
     }
-}
-
-/// Releases up to 0.2.0 refuse the state that accompanies a filter by origin or error, with this text.
-fn explain_older_release(message: String) -> String {
-    if !message.ends_with("states: each must be ready, delayed, leased or dead") {
-        return message;
-    }
-    "the leader (or the node of a local read) runs an older release, which cannot select or group dead letters by \
-     origin or error; upgrade it, or transfer the leadership to an upgraded node"
-        .to_owned()
 }
 
 /// Formats a status with its source chain. tonic's message is only `transport error`; the cause, such as

@@ -85,8 +85,7 @@ impl MessageFilter {
         self
     }
 
-    /// Matches the messages in the dead set, and those that arrived as dead letters. Nodes before release 0.3.0 refuse
-    /// this condition.
+    /// Matches the messages in the dead set, and those that arrived as dead letters.
     #[must_use]
     pub fn dead_letters(mut self) -> Self {
         self.wire.push_states(v1::MessageState::DeadLettered);

@@ -5,6 +5,7 @@
 
 mod body;
 mod properties;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use utoipa::ToSchema;
 
 pub use self::body::Body;
 pub use self::properties::Properties;
+pub use self::settings::settings_schema;
 use crate::error::Error;
 use crate::{PolicyKind, SettingSource};
 

@@ -207,8 +207,8 @@ pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};
 pub use policy::{AppliedPolicies, Cleared, Policy, PolicyKind, SettingSource};
 pub use publisher::{Confirm, Publisher, PublisherBuilder};
 pub use queue::{
-    DeclareQueue, Declared, DeleteQueue, ListedQueue, Partial, PurgeQueue, QueueCounts, QueueDetails,
-    QueueInfo, Removed, UpdateQueue,
+    DeclareQueue, Declared, DeleteQueue, Partial, PurgeQueue, QueueCounts, QueueDeclaration, QueueInfo,
+    Removed, UpdateQueue,
 };
 pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
 #[doc(hidden)]
@@ -219,7 +219,7 @@ pub use redrive::{Redrive, RedriveBatch, Redriven, UndoReport, Undone};
 pub use replay::{Replay, Replayed};
 pub use request_id::RequestId;
 pub use resources::{ListenerInfo, NodeResources};
-pub use setting::{Setting, SettingKind, SettingPurpose, SettingValue, SettingValues};
+pub use setting::{Setting, SettingKind, SettingPurpose, SettingValue};
 pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
 pub use side_effects::{BeforeChange, SideEffect};
 pub use sites::{Standby, ZoneRisk};
@@ -230,26 +230,6 @@ pub use tls::Tls;
 pub use trace::{JournalGap, Trace, TraceEvent, TraceQuery, TracedNode};
 pub use transaction::{LeaseRef, Transacted, Transaction};
 pub use vhosts::DeleteVhost;
-
-// Released names. The enums are re-exported because `use Alias::*` does not work through a type alias; the price is
-// that rustc gives no deprecation warning for them.
-#[deprecated(note = "renamed to `CallTarget`")]
-#[doc(no_inline)]
-pub use error::CallTarget as Sought;
-#[deprecated(note = "renamed to `TraceQuery`")]
-#[doc(no_inline)]
-pub use trace::TraceQuery as Traced;
-#[deprecated(note = "renamed to `LeaseRef`")]
-#[doc(no_inline)]
-pub use transaction::LeaseRef as Held;
-
-/// A deprecated name of [`OperateResponse`].
-#[deprecated(note = "renamed to `OperateResponse`")]
-pub type Operated = OperateResponse;
-
-/// A deprecated name of [`SettleFuture`].
-#[deprecated(note = "renamed to `SettleFuture`")]
-pub type Settling = SettleFuture;
 
 /// Compiles the README's example as a doctest.
 #[cfg(doctest)]

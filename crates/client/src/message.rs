@@ -28,6 +28,7 @@ pub struct Message {
 /// The log entry in which a request was applied. For a retried request, this is the entry that first applied
 /// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = Position))]
 pub struct Commit {
     /// The index of the log entry.
@@ -40,6 +41,7 @@ pub struct Commit {
 
 /// The confirm of a publish: the messages are on disk on a majority of the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Published {
     /// The log entry that applied the request.
     pub commit: Commit,
@@ -75,6 +77,7 @@ pub struct Replacement {
 
 /// A message that was discarded as a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Duplicate {
     /// The message's zero-based index in the request.
     pub place: usize,

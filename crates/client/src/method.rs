@@ -83,9 +83,6 @@ fn unary<'a>(
     codec: AnyCodec,
 ) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
     Box::pin(async move {
-        if !path.starts_with("/quorate.v1.Cluster/") {
-            link.check_vhost().await?;
-        }
         let mut grpc = Grpc::new(link.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let ready = grpc.ready().await;
         ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;

@@ -1,4 +1,4 @@
-//! Findings, rates, history and cluster events. Nodes serve these calls from release 0.3.0 on.
+//! Findings, rates, history and cluster events.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -16,6 +16,7 @@ pub const OPERATE_MAX: usize = 4_096;
 
 /// The results of an operation on messages. Each message succeeds or fails independently.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct OperateResponse {
     /// The log entry that applied the request.
     pub commit: Commit,
@@ -25,12 +26,22 @@ pub struct OperateResponse {
 
 /// The result of an operation on one message.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct OperateResult {
     /// The message id. Empty if no message has the requested dedup id.
     pub message_id: String,
     /// `Ok`, or a refusal: `MESSAGE_NOT_FOUND`; `WRONG_STATE`, usually because the message is leased; or
     /// `QUEUE_FULL` or `QUEUE_NOT_FOUND` for the destination queue.
     pub result: Result<()>,
+}
+
+impl Default for OperateResult {
+    fn default() -> Self {
+        Self {
+            message_id: String::new(),
+            result: Ok(()),
+        }
+    }
 }
 
 /// When a rescheduled message becomes ready.

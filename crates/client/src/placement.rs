@@ -16,9 +16,8 @@
 use quorate_proto::v1;
 
 use crate::cluster::Cluster;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, Result};
 pub use crate::moves::{EndedMove, MoveBuilder, MoveMember, MoveOutcome, MovePlan, MoveStatus, RunningMove};
-use crate::reason::Reason;
 use crate::wire::from_wire;
 
 /// All placements, and the moves of their replicas.
@@ -118,17 +117,6 @@ pub struct Created {
     pub placement: Placement,
 }
 
-/// The data with which [`Cluster::recover_shard`] restarts a shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Recovery {
-    /// That of the replica with the latest log on a running node. Confirmed changes that it lacks are lost.
-    FromBestReplica,
-    /// That of the replica on this node, which must be running.
-    FromNode(u64),
-    /// None: all messages of the shard are lost. Refused while a running node is known to have a replica.
-    Empty,
-}
-
 impl Cluster {
     /// Ensures that a placement exists with this number of partitions, 1 to 64. The broker waits a few seconds for its
     /// shards; if the placement is not [ready](Placement::ready) then, poll [`placements`](Self::placements).
@@ -154,14 +142,6 @@ impl Cluster {
         partitions: u32,
         replicas: u32,
     ) -> Result<Created> {
-        // An older release would ignore the number.
-        if replicas > 3 && self.client.call(v1::StatusRequest {}).await?.machine_version_max < 4 {
-            return Err(Refusal::of(
-                Reason::UpgradePending,
-                "five replicas need machine version 4; upgrade every node first".to_owned(),
-            )
-            .into());
-        }
         let request = v1::CreatePlacementRequest {
             request_id: None,
             name: name.into(),
@@ -243,27 +223,6 @@ impl Cluster {
         };
         Ok(self.client.call(request).await?.moves_left)
     }
-
-    /// Restarts a shard that has lost its majority for good with one replica, and returns the node of that replica.
-    /// **This can lose confirmed messages.**
-    ///
-    /// # Errors
-    ///
-    /// [`Refused`](Error::Refused) if the leader rejects the request. [`Unknown`](Error::Unknown) or
-    /// [`Unreachable`](Error::Unreachable) if no response arrives. After an unknown outcome, check
-    /// [`placements`](Self::placements).
-    pub async fn recover_shard(&self, shard: u32, recovery: Recovery) -> Result<u64> {
-        let request = v1::RecoverShardRequest {
-            shard,
-            node_id: if let Recovery::FromNode(node_id) = recovery {
-                node_id
-            } else {
-                0
-            },
-            empty: recovery == Recovery::Empty,
-        };
-        Ok(self.client.call_slow(request).await?.node_id)
-    }
 }
 
 impl Placements {
@@ -301,8 +260,7 @@ impl From<v1::PlacementInfo> for Placement {
             shards: shards.collect(),
             name: wire.name,
             ready: wire.ready,
-            // Release 0.3.0 names no number.
-            replicas: wire.replicas.max(3),
+            replicas: wire.replicas,
             queues: wire.queues,
             exchanges: wire.exchanges,
             default_of: wire.default_of,

@@ -19,6 +19,7 @@ use quorate_mutants::mutant;
 use quorate_proto::v1;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{ANSWER_MAX, BUSY_ANSWER_WITHIN, Config, bare};
@@ -28,7 +29,7 @@ use crate::login::Credentials;
 use crate::method::{Call as _, Method as _};
 use crate::reason::Reason;
 use crate::traffic::Traffic;
-use crate::vhost::Vhost;
+use crate::vhost;
 
 const WRONG_PORT: &str = "this is not the client port of a node, which is 7400 by default";
 
@@ -92,7 +93,7 @@ struct Connection {
 pub(crate) struct Link {
     pub(crate) address: String,
     pub(crate) channel: Channel,
-    pub(crate) vhost: Option<Arc<Vhost>>,
+    pub(crate) vhost: Option<AsciiMetadataValue>,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) traffic: Arc<Traffic>,
 }
@@ -461,7 +462,7 @@ impl Pool {
         Ok(Link {
             address: address.to_owned(),
             channel: connected.map_err(|error| in_words(&error))?,
-            vhost: Vhost::new(&config.vhost),
+            vhost: vhost::metadata(&config.vhost),
             credentials,
             traffic,
         })

@@ -363,10 +363,7 @@ impl Task {
         let request = self
             .route
             .request(&link, self.pipeline.id(0).client, ReceiverStream::new(receiver));
-        let call = async {
-            link.check_vhost().await?;
-            broker(&link).publish_stream(request).await
-        };
+        let call = async { broker(&link).publish_stream(request).await };
         let (config, oldest) = (&self.client.caller.config, self.pipeline.oldest());
         let deadline = config.open_deadline(oldest.map_or_else(Instant::now, |(_, deadline)| deadline));
         watchdog.expect_within(config.attempt_timeout());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use futures_util::{Stream, StreamExt as _};
 use quorate_proto::v1;
 
 use crate::client::Client;
@@ -12,20 +12,20 @@ use crate::message::{Commit, commit, given, nonzero};
 use crate::pages::pages;
 use crate::policy::{AppliedPolicies, SettingSource};
 use crate::queue_settings::{QUEUE_SETTINGS, QueueSettings};
-use crate::setting::{Setting, SettingValues};
+use crate::setting::Setting;
 use crate::state::MessageState;
 use crate::wire::from_wire;
 
 /// Settings and counts of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct QueueInfo {
     /// The queue name.
     pub name: String,
     /// The queue id. A queue that is deleted and declared again gets a new id.
     pub id: u64,
-    /// The effective settings, with every field set.
-    #[cfg_attr(feature = "json", serde(skip))]
+    /// The settings in force.
     pub settings: QueueSettings,
     /// Message and consumer counts, all from the same log index.
     pub counts: QueueCounts,
@@ -41,46 +41,33 @@ pub struct QueueInfo {
     /// The log index at which the queue was read.
     #[cfg_attr(feature = "json", serde(skip))]
     pub read_index: u64,
+    /// The queue's policies, and the sources of its settings.
+    #[cfg_attr(feature = "json", serde(flatten))]
+    pub policies: AppliedPolicies,
+    /// Present if the counts are not current.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
+    pub partial: Option<Partial>,
+    /// How the queue was declared. `None` in a listing and in an explanation.
+    #[cfg_attr(feature = "json", serde(skip))]
+    pub declaration: Option<QueueDeclaration>,
 }
 
-/// A [`QueueInfo`] plus all its settings and the options of an AMQP declare.
+/// The options of an AMQP declare, and the settings of a queue before policies apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct QueueDetails {
-    /// Settings and counts.
-    pub info: QueueInfo,
-    /// All effective settings, including those that [`QueueSettings`] has no field for.
-    pub settings: SettingValues,
-    /// The queue is deleted when the connection that declared it closes.
-    pub exclusive: bool,
-    /// The queue is deleted when its last consumer leaves.
-    pub auto_delete: bool,
-    /// The queue was declared as non-durable. It is still replicated.
-    pub transient: bool,
+#[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
+pub struct QueueDeclaration {
     /// The `x-` arguments that the broker honours, with their values as text.
     pub arguments: BTreeMap<String, String>,
-    /// The queue's policies, and the sources of its settings.
-    pub policies: AppliedPolicies,
+    /// The queue is deleted when its last consumer leaves.
+    pub auto_delete: bool,
     /// The settings that the queue would have without policies.
-    pub declared_settings: SettingValues,
-    /// `None` if the counts are current.
-    pub partial: Option<Partial>,
-    /// Messages that a later one with their dedup id has replaced or cancelled.
-    pub replaced: u64,
-}
-
-/// An item of [`Client::queue_listing`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ListedQueue {
-    /// Settings and counts.
-    pub info: QueueInfo,
-    /// All effective settings.
-    pub settings: SettingValues,
-    /// The queue's policies, and the sources of its settings.
-    pub policies: AppliedPolicies,
-    /// `None` if the counts are current.
-    pub partial: Option<Partial>,
+    #[cfg_attr(feature = "json", serde(rename = "declared_settings"))]
+    pub settings: QueueSettings,
+    /// The queue is deleted when the connection that declared it closes.
+    pub exclusive: bool,
+    /// The queue was declared as non-durable. It is still replicated.
+    pub transient: bool,
 }
 
 /// Marks counts and rates that are not current, because a partition of the queue does not answer.
@@ -93,10 +80,10 @@ pub struct Partial {
     pub age: Option<Duration>,
 }
 
-impl QueueDetails {
+impl QueueInfo {
     /// Returns those of the `given` settings for which a policy puts another value in force.
     #[must_use]
-    pub fn overridden(&self, given: &SettingValues) -> Vec<(&'static Setting, SettingSource)> {
+    pub fn overridden(&self, given: &QueueSettings) -> Vec<(&'static Setting, SettingSource)> {
         let overridden = QUEUE_SETTINGS.iter().filter_map(|setting| {
             let source = *self.policies.sources.get(setting.name)?;
             let differs = self.settings.get(setting) != Some(given.get(setting)?);
@@ -107,8 +94,9 @@ impl QueueDetails {
 }
 
 /// Counts of a queue. `published` = ready + delayed + leased + dead + acked +
-/// expired + dead_lettered + dropped + deleted + moved + [replaced](QueueDetails::replaced).
+/// expired + dead_lettered + dropped + deleted + moved + replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct QueueCounts {
     /// Messages that can be leased now.
@@ -145,10 +133,13 @@ pub struct QueueCounts {
     pub dead_letter_backlog: u64,
     /// Groups that have messages.
     pub groups: u64,
+    /// Messages that a later one with their dedup id has replaced or cancelled.
+    pub replaced: u64,
 }
 
 /// The result of a declare or bind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Declared {
     /// The log entry that applied the request.
     pub commit: Commit,
@@ -158,6 +149,7 @@ pub struct Declared {
 
 /// The result of a purge or delete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Removed {
     /// The log entry that applied the request.
     pub commit: Commit,
@@ -171,7 +163,7 @@ pub struct Removed {
 pub struct DeclareQueue {
     client: Client,
     name: String,
-    pub(crate) settings: SettingValues,
+    pub(crate) settings: QueueSettings,
 }
 
 /// Builder for a request that updates a queue; see [`Client::update_queue`].
@@ -180,7 +172,7 @@ pub struct DeclareQueue {
 pub struct UpdateQueue {
     client: Client,
     name: String,
-    pub(crate) settings: SettingValues,
+    pub(crate) settings: QueueSettings,
 }
 
 /// Builder for a request that purges a queue; see [`Client::purge_queue`].
@@ -221,7 +213,7 @@ impl Client {
         DeclareQueue {
             client: self.clone(),
             name: name.into(),
-            settings: SettingValues::default(),
+            settings: QueueSettings::default(),
         }
     }
 
@@ -231,75 +223,50 @@ impl Client {
         UpdateQueue {
             client: self.clone(),
             name: name.into(),
-            settings: SettingValues::default(),
+            settings: QueueSettings::default(),
         }
     }
 
     /// Returns a queue's settings and counts. The read is linearizable: it reflects everything confirmed
-    /// before the call, unless [`queue_details`](Self::queue_details) marks it as [`Partial`].
+    /// before the call, unless it is marked as [`partial`](QueueInfo::partial).
     ///
     /// # Errors
     ///
     /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](crate::Error::Unreachable)
     /// if no response arrives, or if the counts would leave out a partition.
     pub async fn describe_queue(&self, name: impl Into<String>) -> Result<QueueInfo> {
-        let details = self.queue_details(name).await?;
-        check_counted(&details.info, details.partial)?;
-        Ok(details.info)
+        counted(self.queue_details(name).await?)
     }
 
-    /// Like [`describe_queue`](Self::describe_queue), but also returns all settings and the AMQP options.
+    /// Like [`describe_queue`](Self::describe_queue), but also returns a queue whose counts leave out a partition.
     ///
     /// # Errors
     ///
     /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](crate::Error::Unreachable)
     /// if no response arrives.
-    pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueDetails> {
+    pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueInfo> {
         let answer = self.call(v1::DescribeQueueRequest { name: name.into() }).await?;
-        let counts = answer.queue.as_ref().and_then(|queue| queue.counts);
-        let ListedQueue {
-            info,
-            settings,
-            policies,
-            partial,
-        } = listed(answer.queue.unwrap_or_default(), answer.read_index);
-        Ok(QueueDetails {
-            info,
-            policies,
-            declared_settings: answer
-                .declared_settings
-                .map_or_else(|| settings.clone(), SettingValues),
-            settings,
-            exclusive: answer.exclusive,
-            auto_delete: answer.auto_delete,
-            transient: answer.transient,
+        let mut queue = read_at(answer.queue.unwrap_or_default(), answer.read_index);
+        let declared = answer.declared_settings;
+        queue.declaration = Some(QueueDeclaration {
             arguments: answer.arguments,
-            replaced: counts.map_or(0, |counts| counts.replaced),
-            partial,
-        })
+            auto_delete: answer.auto_delete,
+            settings: declared.map_or_else(|| queue.settings.clone(), Into::into),
+            exclusive: answer.exclusive,
+            transient: answer.transient,
+        });
+        Ok(queue)
     }
 
     /// Streams all queues in name order, fetching pages on demand. Each page is a linearizable read. The
     /// stream ends after a page that fails. A queue whose counts would leave out a partition is an error item, as in
     /// [`describe_queue`](Self::describe_queue).
     pub fn list_queues(&self) -> impl Stream<Item = Result<QueueInfo>> + Send + Unpin + 'static {
-        self.list_queues_with_settings().map_ok(|(info, ..)| info)
+        self.queue_listing().map(|queue| counted(queue?))
     }
 
-    /// Like [`list_queues`](Self::list_queues), but also returns all settings and the policies of each queue.
-    pub fn list_queues_with_settings(
-        &self,
-    ) -> impl Stream<Item = Result<(QueueInfo, SettingValues, AppliedPolicies)>> + Send + Unpin + 'static
-    {
-        self.queue_listing().map(|queue| {
-            let queue = queue?;
-            check_counted(&queue.info, queue.partial)?;
-            Ok((queue.info, queue.settings, queue.policies))
-        })
-    }
-
-    /// Like [`list_queues_with_settings`](Self::list_queues_with_settings), but also tells whether the counts are current.
-    pub fn queue_listing(&self) -> impl Stream<Item = Result<ListedQueue>> + Send + Unpin + 'static {
+    /// Like [`list_queues`](Self::list_queues), but also returns the queues whose counts leave out a partition.
+    pub fn queue_listing(&self) -> impl Stream<Item = Result<QueueInfo>> + Send + Unpin + 'static {
         let client = self.clone();
         pages(String::new(), move |after| {
             let client = client.clone();
@@ -310,7 +277,7 @@ impl Client {
                 };
                 let page = client.call(request).await?;
                 let read_index = page.read_index;
-                let queues = page.queues.into_iter().map(|queue| listed(queue, read_index));
+                let queues = page.queues.into_iter().map(|queue| read_at(queue, read_index));
                 Ok((queues.collect(), given(page.next)))
             }
         })
@@ -378,15 +345,15 @@ impl DeclareQueue {
     /// # Errors
     ///
     /// [`Refused`](crate::Error::Refused) with `QUEUE_CONFLICT` if the queue exists with other settings (the
-    /// context lists them), `INVALID_ARGUMENT`, `LIMIT_EXCEEDED`, or `UPGRADE_PENDING` if a node is too old for
-    /// a setting. [`Unknown`](crate::Error::Unknown) or
+    /// context lists them), `INVALID_ARGUMENT`, `LIMIT_EXCEEDED` or `UPGRADE_PENDING`.
+    /// [`Unknown`](crate::Error::Unknown) or
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn send(self) -> Result<Declared> {
-        let request = self.settings.request(|settings| v1::DeclareQueueRequest {
+        let request = v1::DeclareQueueRequest {
             request_id: None,
             name: self.name,
-            settings,
-        });
+            settings: Some(self.settings.into()),
+        };
         let answer = self.client.call(request).await?;
         Ok(Declared {
             commit: commit(answer.commit),
@@ -404,11 +371,11 @@ impl UpdateQueue {
     /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
     /// arrives.
     pub async fn send(self) -> Result<Commit> {
-        let request = self.settings.request(|settings| v1::UpdateQueueRequest {
+        let request = v1::UpdateQueueRequest {
             request_id: None,
             name: self.name,
-            settings,
-        });
+            settings: Some(self.settings.into()),
+        };
         let answer = self.client.call(request).await?;
         Ok(commit(answer.commit))
     }
@@ -473,42 +440,31 @@ impl DeleteQueue {
     }
 }
 
-/// A [`QueueInfo`] alone cannot say that it leaves out a partition.
-fn check_counted(queue: &QueueInfo, partial: Option<Partial>) -> Result<()> {
-    match partial {
+/// A program that does not look at `partial` must not take a queue for empty that lacks a partition.
+fn counted(queue: QueueInfo) -> Result<QueueInfo> {
+    match queue.partial {
         Some(Partial { age: None }) => Err(Error::no_leader(format!(
             "a partition of queue {} does not answer",
             queue.name
         ))),
-        _ => Ok(()),
+        _ => Ok(queue),
     }
 }
 
-fn listed(mut wire: v1::QueueInfo, read_index: u64) -> ListedQueue {
-    ListedQueue {
-        policies: wire.policies.take().unwrap_or_default().into(),
-        settings: SettingValues(wire.settings.clone().unwrap_or_default()),
+pub(crate) fn read_at(wire: v1::QueueInfo, read_index: u64) -> QueueInfo {
+    QueueInfo {
+        name: wire.name,
+        id: wire.id,
+        settings: wire.settings.unwrap_or_default().into(),
+        counts: wire.counts.unwrap_or_default().into(),
+        paused: wire.paused,
+        oldest_ready_published_at_ms: nonzero(wire.oldest_ready_published_at_ms),
+        oldest_leased_published_at_ms: nonzero(wire.oldest_leased_published_at_ms),
+        active_consumer: given(wire.active_consumer),
+        read_index,
+        policies: wire.policies.unwrap_or_default().into(),
         partial: wire.partial.map(Into::into),
-        info: QueueInfo {
-            read_index,
-            ..wire.into()
-        },
-    }
-}
-
-impl From<v1::QueueInfo> for QueueInfo {
-    fn from(wire: v1::QueueInfo) -> Self {
-        Self {
-            name: wire.name,
-            id: wire.id,
-            settings: wire.settings.unwrap_or_default().into(),
-            counts: wire.counts.unwrap_or_default().into(),
-            paused: wire.paused,
-            oldest_ready_published_at_ms: nonzero(wire.oldest_ready_published_at_ms),
-            oldest_leased_published_at_ms: nonzero(wire.oldest_leased_published_at_ms),
-            active_consumer: given(wire.active_consumer),
-            read_index: 0,
-        }
+        declaration: None,
     }
 }
 
@@ -516,6 +472,6 @@ from_wire! {
     Partial => Partial { age = age_ms }
     QueueCounts => QueueCounts {
         ready, delayed, leased, dead, bytes, consumers, published, acked, expired, dead_lettered, dropped, deleted,
-        redelivered, moved, duplicates, dead_letter_backlog, groups
+        redelivered, moved, duplicates, dead_letter_backlog, groups, replaced
     }
 }

@@ -491,7 +491,6 @@ impl Method for v1::ReadStreamRequest {
     fn send<'a>(&self, link: &'a Link, _: Option<v1::RequestId>) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
         let request = link.request(self.clone());
         Box::pin(async move {
-            link.check_vhost().await?;
             let mut responses = method::broker(link).read_stream(request).await?.into_inner();
             let first = responses.message().await?;
             let first =

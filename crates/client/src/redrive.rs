@@ -33,6 +33,7 @@ pub struct Redrive {
 
 /// The result of a redrive.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct Redriven {
     /// The number of messages requeued.
     pub redriven: u64,
@@ -51,6 +52,7 @@ pub struct Redriven {
 
 /// One batch of a redrive.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 pub struct RedriveBatch {
     /// The log entry that applied the batch. `None` if no message was selected.
     pub commit: Option<Commit>,
@@ -66,6 +68,7 @@ pub struct RedriveBatch {
 
 /// The result of [`Client::undo_redrive`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Undone {
     /// The log entry that applied the undo, or the last one if it took several.
     pub commit: Commit,

@@ -265,7 +265,6 @@ impl Session {
             .route
             .request(&link, self.open.session, ReceiverStream::new(receiver));
         let opening = async {
-            link.check_vhost().await?;
             let mut answers = broker.consume(request).await?.into_inner();
             let first = answers.message().await?;
             Ok::<_, tonic::Status>((answers, first))

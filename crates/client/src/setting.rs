@@ -4,15 +4,10 @@ use std::collections::BTreeMap;
 use std::convert::identity;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use quorate_proto::rpc::Rpc;
 use quorate_proto::v1;
-use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
 use crate::message::millis;
-use crate::method::{AnyAnswer, Call, Method};
-use crate::pool::Link;
 use crate::queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
 
 /// A row of [`QUEUE_SETTINGS`].
@@ -30,11 +25,9 @@ pub struct Setting {
     pub label: &'static str,
     /// The help text of the flag.
     pub help: &'static str,
-    /// Not a field of [`QueueSettings`], and unknown to older nodes.
-    pub(crate) is_added: bool,
-    pub(crate) get: fn(&v1::QueueSettings) -> Option<SettingValue>,
+    pub(crate) get: fn(&QueueSettings) -> Option<SettingValue>,
     /// Returns `None` if the value does not fit the type.
-    pub(crate) set: fn(&mut v1::QueueSettings, SettingValue) -> Option<()>,
+    pub(crate) set: fn(&mut QueueSettings, SettingValue) -> Option<()>,
 }
 
 /// The values that a setting takes.
@@ -107,14 +100,6 @@ pub enum SettingValue {
     Flag(bool),
 }
 
-/// Values for any of the [`QUEUE_SETTINGS`]. An unset one has the same meaning as in [`QueueSettings`]. In a
-/// response, it is empty or unknown to the node.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct SettingValues(pub(crate) v1::QueueSettings);
-
-// No setting is a floating-point number.
-impl Eq for SettingValues {}
-
 impl Setting {
     /// Returns all settings in the order of their purposes.
     #[must_use]
@@ -122,12 +107,6 @@ impl Setting {
         let mut settings = Vec::from_iter(QUEUE_SETTINGS);
         settings.sort_by_key(|setting| setting.purpose);
         settings
-    }
-
-    /// Returns whether [`QueueSettings`] lacks this setting. Older nodes do not report it.
-    #[must_use]
-    pub fn is_added(&self) -> bool {
-        self.is_added
     }
 
     /// Returns whether a stream has this setting, or else whether any other queue has it.
@@ -159,29 +138,29 @@ impl SettingPurpose {
     }
 }
 
-impl SettingValues {
+impl QueueSettings {
     /// Returns whether the type is `stream`.
     #[must_use]
     pub fn is_stream(&self) -> bool {
-        self.0.r#type.as_deref() == Some("stream")
+        self.queue_type.as_deref() == Some("stream")
     }
 
     /// Returns whether the queue keeps its acked messages.
     #[must_use]
     pub fn keeps_history(&self) -> bool {
-        self.0.keep_acked_ms > Some(0)
+        self.keep_acked > Some(Duration::ZERO)
     }
 
     /// Returns whether a limit of the history is set, also to zero.
     #[must_use]
     pub fn sets_history(&self) -> bool {
-        self.0.keep_acked_ms.is_some() || self.0.keep_bytes.is_some()
+        self.keep_acked.is_some() || self.keep_bytes.is_some()
     }
 
     /// Returns the value of a setting, if it is set.
     #[must_use]
     pub fn get(&self, setting: &Setting) -> Option<SettingValue> {
-        (setting.get)(&self.0)
+        (setting.get)(self)
     }
 
     /// Sets the value of a setting.
@@ -196,99 +175,8 @@ impl SettingValues {
                 setting.name
             ))
         };
-        (setting.set)(&mut self.0, value).ok_or_else(invalid)
+        (setting.set)(self, value).ok_or_else(invalid)
     }
-
-    /// Builds a request that is sent only to a node that knows all these settings.
-    pub(crate) fn request<C>(self, request: impl FnOnce(Option<v1::QueueSettings>) -> C) -> WithSettings<C> {
-        let added = QUEUE_SETTINGS
-            .iter()
-            .filter(|setting| setting.is_added && self.get(setting).is_some());
-        WithSettings {
-            added: added.map(|setting| setting.name).collect(),
-            request: request(Some(self.0)),
-        }
-    }
-}
-
-impl From<QueueSettings> for SettingValues {
-    fn from(settings: QueueSettings) -> Self {
-        Self(settings.into())
-    }
-}
-
-impl From<SettingValues> for QueueSettings {
-    fn from(values: SettingValues) -> Self {
-        values.0.into()
-    }
-}
-
-/// A request with settings. A node ignores the fields that it does not know, so each attempt first checks
-/// that the node knows the `added` settings.
-pub(crate) struct WithSettings<C> {
-    added: Vec<&'static str>,
-    request: C,
-}
-
-impl<C> WithSettings<C> {
-    /// A request with the settings of an exchange. Queues and exchanges got `placement` in the same release.
-    pub(crate) fn of_exchange(
-        settings: v1::ExchangeSettings,
-        request: impl FnOnce(Option<v1::ExchangeSettings>) -> C,
-    ) -> Self {
-        Self {
-            added: Vec::from_iter(settings.placement.is_some().then_some("placement")),
-            request: request(Some(settings)),
-        }
-    }
-}
-
-impl<C: Call> Call for WithSettings<C> {
-    type Answer = C::Answer;
-}
-
-impl<C: Method> Method for WithSettings<C> {
-    fn rpc(&self) -> &'static Rpc {
-        self.request.rpc()
-    }
-
-    fn send<'a>(
-        &self,
-        link: &'a Link,
-        id: Option<v1::RequestId>,
-    ) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
-        if_known(self.added.clone(), link, self.request.send(link, id))
-    }
-}
-
-#[inline(never)]
-fn if_known<'a>(
-    added: Vec<&'static str>,
-    link: &'a Link,
-    attempt: BoxFuture<'a, Result<AnyAnswer, Status>>,
-) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
-    if added.is_empty() {
-        return attempt;
-    }
-    Box::pin(async move {
-        let known = v1::StatusRequest::answer(v1::StatusRequest {}.send(link, None).await?).queue_settings;
-        let Some(name) = added
-            .iter()
-            .find(|name| !known.iter().any(|known| known == *name))
-        else {
-            return attempt.await;
-        };
-        let detail = v1::ErrorDetail {
-            reason: v1::Reason::UpgradePending.into(),
-            message: format!(
-                "node {} runs a release that cannot set {name}; upgrade it",
-                link.address
-            ),
-            retryable: true,
-            ..Default::default()
-        };
-        Err(detail.to_status(Code::FailedPrecondition))
-    })
 }
 
 /// The Rust type of a setting.

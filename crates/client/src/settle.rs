@@ -43,6 +43,7 @@ pub enum Verdict {
 
 /// The result of a successful settlement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Settled {
     /// For an extend, the new end of the lease in cluster time (milliseconds since the Unix epoch).
     pub leased_until_ms: Option<u64>,

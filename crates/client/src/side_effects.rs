@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::setting::SettingValues;
+use crate::queue_settings::QueueSettings;
 use crate::stream::StreamInfo;
 
 /// The streams and histories that are read at a time.
@@ -34,7 +34,7 @@ pub struct SideEffect {
 
 /// What matters of a queue before or after a change.
 struct Noted {
-    settings: SettingValues,
+    settings: QueueSettings,
     policy: Option<String>,
     kept: Option<StreamInfo>,
 }
@@ -135,7 +135,7 @@ impl Client {
             None => {
                 let listing = self.queue_listing();
                 (listing
-                    .map_ok(|queue| (queue.info.name, queue.settings, queue.policies))
+                    .map_ok(|queue| (queue.name, queue.settings, queue.policies))
                     .try_collect())
                 .await?
             }
@@ -170,8 +170,8 @@ impl Noted {
     /// The most milliseconds and bytes of its stream or history.
     fn retention(&self) -> [u128; 2] {
         let (age, bytes) = match self.settings.is_stream() {
-            true => (self.settings.max_age(), self.settings.max_bytes()),
-            false => (self.settings.keep_acked(), self.settings.keep_bytes()),
+            true => (self.settings.max_age, self.settings.max_bytes),
+            false => (self.settings.keep_acked, self.settings.keep_bytes),
         };
         let limits = [age.as_ref().map(Duration::as_millis), bytes.map(u128::from)];
         limits.map(|limit| limit.filter(|limit| *limit != 0).unwrap_or(u128::MAX))
@@ -192,14 +192,14 @@ impl Noted {
             name.filter(|name| !name.is_empty())
                 .map(|name| format!("{kind} {name}"))
         };
-        named("queue", self.settings.dead_letter_queue())
-            .or(named("exchange", self.settings.dead_letter_exchange()))
+        named("queue", self.settings.dead_letter_queue.clone())
+            .or(named("exchange", self.settings.dead_letter_exchange.clone()))
     }
 
     fn rate_limits(&self) -> Option<String> {
         let limits = [
-            (self.settings.rate_limit(), ""),
-            (self.settings.group_rate_limit(), " for each group"),
+            (self.settings.rate_limit.clone(), ""),
+            (self.settings.group_rate_limit.clone(), " for each group"),
         ];
         let limits = limits
             .into_iter()

@@ -8,10 +8,11 @@ use quorate_proto::v1;
 use crate::error::Error;
 
 /// The state of a message in a queue, or how it left the queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MessageState {
     /// Available to be leased.
+    #[default]
     Ready,
     /// Waiting for a scheduled time or a retry backoff.
     Delayed,

@@ -32,6 +32,7 @@ pub enum TraceQuery {
 
 /// The merged result of `Client::trace`.
 #[derive(Clone, Debug, Default)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct Trace {
     /// The events, grouped by message, and in the order in which they happened within each.
@@ -50,6 +51,7 @@ pub struct Trace {
 
 /// The range of the log that a node's journal covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = TraceNode))]
 pub struct TracedNode {
     /// The address that was queried.
@@ -67,6 +69,7 @@ pub struct TracedNode {
 
 /// An inclusive range of log indexes that is missing from the journals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema), schema(as = TraceGap))]
 pub struct JournalGap {
     /// The first missing index.
@@ -77,6 +80,7 @@ pub struct JournalGap {
 
 /// One event in a message's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct TraceEvent {
     /// The message id.

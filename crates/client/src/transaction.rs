@@ -63,6 +63,7 @@ pub enum LeaseRef<'a> {
 
 /// The result of a committed transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Transacted {
     /// The log entry that applied the transaction.
     pub commit: Commit,

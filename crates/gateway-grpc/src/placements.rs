@@ -1,12 +1,11 @@
 //! RPCs for placements and their shards.
 
 use quorate_node::broker::{PlacementView, ReplicaView, ShardView};
-use quorate_node::types::{NodeId, PlacementName, Rejection, ShardId, VhostName};
+use quorate_node::types::{PlacementName, Rejection, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
 use crate::convert;
-use crate::error::invalid;
 
 type Answer<T> = Result<T, BrokerError>;
 
@@ -91,19 +90,6 @@ pub(crate) async fn rebalance(
         .try_into()
         .unwrap_or(u32::MAX);
     Ok(v1::RebalanceResponse { moves_left })
-}
-
-pub(crate) async fn recover_shard(
-    broker: Broker,
-    request: v1::RecoverShardRequest,
-) -> Answer<v1::RecoverShardResponse> {
-    let shard = request
-        .shard
-        .try_into()
-        .map_err(|_| invalid("shard", format!("there is no shard {}", request.shard)))?;
-    let node = (request.node_id != 0).then_some(NodeId(request.node_id));
-    let node = broker.recover_shard(ShardId(shard), node, request.empty).await?;
-    Ok(v1::RecoverShardResponse { node_id: node.0 })
 }
 
 fn name(field: &'static str, text: &str) -> Answer<PlacementName> {

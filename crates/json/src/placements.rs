@@ -29,15 +29,6 @@ pub struct Rebalance {
     pub moves_left: u32,
 }
 
-/// A shard that restarts with one replica.
-#[derive(Serialize, ToSchema)]
-pub struct ShardRecovered {
-    /// Its id.
-    pub shard: u32,
-    /// The node that has the replica.
-    pub node_id: String,
-}
-
 /// The result of a request to undo the running move of queues.
 #[derive(Serialize, ToSchema)]
 pub struct MoveCancelled {

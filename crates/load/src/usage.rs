@@ -70,12 +70,11 @@ mod tests {
     use super::*;
 
     fn used(amount: u64) -> quorate_client::Usage {
-        quorate_client::Usage {
-            cpu: Duration::from_secs(amount),
-            written_bytes: amount * 10,
-            resident_bytes: 0,
-            resident_peak_bytes: amount * 100,
-        }
+        let mut usage = quorate_client::Usage::default();
+        usage.cpu = Duration::from_secs(amount);
+        usage.written_bytes = amount * 10;
+        usage.resident_peak_bytes = amount * 100;
+        usage
     }
 
     #[test]

@@ -306,7 +306,6 @@ fn told(delivery: &Delivery, lease: Duration, ends_by_time: bool) -> history::De
 /// Counts of a queue.
 #[must_use]
 pub fn counts(counts: &QueueCounts) -> Counts {
-    // Every field is named, so that a new one cannot be forgotten.
     let QueueCounts {
         ready,
         delayed,
@@ -325,6 +324,7 @@ pub fn counts(counts: &QueueCounts) -> Counts {
         duplicates,
         dead_letter_backlog,
         groups,
+        ..
     } = *counts;
     Counts {
         ready,

@@ -240,22 +240,21 @@ mod tests {
     use super::*;
 
     fn says(at: u64, node_id: u64, role: &str, term: u64, last: u64, purged: u64) -> StatusSample {
+        let mut status = NodeStatus::default();
+        status.node_id = node_id;
+        role.clone_into(&mut status.role);
+        status.term = term;
+        status.last_log_index = last;
+        status.applied_index = last;
+        status.purged_index = purged;
+        status.state_index = last;
+        status.state_hash = format!("state {last}");
         StatusSample {
             at: Duration::from_secs(at),
             endpoint: format!("node-{node_id}:1"),
             ready: true,
             findings: Vec::new(),
-            status: Some(NodeStatus {
-                node_id,
-                role: role.to_owned(),
-                term,
-                last_log_index: last,
-                applied_index: last,
-                purged_index: purged,
-                state_index: last,
-                state_hash: format!("state {last}"),
-                ..NodeStatus::default()
-            }),
+            status: Some(status),
         }
     }
 
@@ -283,10 +282,9 @@ mod tests {
     fn a_member_whose_address_changes_is_found() {
         let lists = |address: &str| {
             let mut sight = says(1, 1, "leader", 1, 10, 0);
-            sight.status.as_mut().expect("it answered").members = vec![quorate_client::Member {
-                peer_address: address.to_owned(),
-                ..quorate_client::Member::default()
-            }];
+            let mut member = quorate_client::Member::default();
+            address.clone_into(&mut member.peer_address);
+            sight.status.as_mut().expect("it answered").members = vec![member];
             sight
         };
         assert_eq!(addresses_stay(&[lists("a:1"), lists("a:1")]).witnesses.len(), 0);

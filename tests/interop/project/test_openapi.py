@@ -85,7 +85,7 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster, tmp_path: 
     api("remove_node", node=api("cluster_status")["nodes"][-1]["node_id"])
     # An offset is stored with a token from the events of `read_stream`.
     streaming = {"backup", "events", "read_stream", "store_offset", "websocket"}
-    assert set(api.uncalled) == {"add_node", "recover_shard", *streaming}
+    assert set(api.uncalled) == {"add_node", *streaming}
 
 
 def declare_everything(api: Api) -> None:

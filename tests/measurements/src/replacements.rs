@@ -65,7 +65,7 @@ async fn measure(mode: &str, delay: Duration, batches: u64, rounds: u64) -> Resu
             "{mode}, delay {delay:?}, round {round}: {micros:.1} µs per message, {cpu:.1} µs of CPU, {mebibytes} MiB"
         );
     }
-    let replaced = client.queue_details("jobs").await?.replaced;
+    let replaced = client.queue_details("jobs").await?.counts.replaced;
     ensure!(
         replaced == if mode == "replace" { rounds * ids } else { 0 },
         "{replaced} were replaced"

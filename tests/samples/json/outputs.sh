@@ -61,7 +61,7 @@ lease() { sample lease "$1" --wait 30s --lease 1h && token=$(field token); }
 # Placements
 await '"repair":"' failure 'cluster status'
 await '"shard":1' sample 'cluster recover' --dry-run
-sample 'placement recover' 1 --empty --force
+sample 'cluster recover' --yes
 await '"state":"ok"' sample 'placement create' parcels
 sample 'placement default' parcels
 sample 'placement list'
@@ -180,7 +180,7 @@ failure 'message delete' jobs "$letter"
 
 # Delayed and recurring messages
 sample publish jobs --body later --delay 1h --dedup-id later
-sample 'schedule list' jobs
+sample 'delayed list' jobs
 sample 'message reschedule' jobs --dedup-id later --delay 2h
 sample 'queue explain' jobs
 sample 'message run-now' jobs --dedup-id later

@@ -72,11 +72,10 @@ mod tests {
     use super::*;
 
     fn shows(index: u64, hash: &str) -> NodeStatus {
-        NodeStatus {
-            state_index: index,
-            state_hash: hash.to_owned(),
-            ..NodeStatus::default()
-        }
+        let mut status = NodeStatus::default();
+        status.state_index = index;
+        hash.clone_into(&mut status.state_hash);
+        status
     }
 
     #[test]

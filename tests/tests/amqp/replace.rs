@@ -29,7 +29,7 @@ async fn only_the_newest_message_of_an_id_is_delivered() -> Result<()> {
     )?
     .exits(0)?;
     assert_eq!(
-        client.queue_details("mails").await?.settings.max_bytes(),
+        client.queue_details("mails").await?.settings.max_bytes,
         Some(1_000)
     );
     run(&cluster.nodes, "queue declare mail")?.exits(0)?;
@@ -115,7 +115,7 @@ async fn a_delayed_exchange_replaces_when_its_delay_ends(channel: &Channel, clie
             .await?;
     }
     let is_replaced = async {
-        while client.queue_details("reminders").await?.replaced < 2 {
+        while client.queue_details("reminders").await?.counts.replaced < 2 {
             tokio::task::yield_now().await;
         }
         anyhow::Ok(())
@@ -159,6 +159,6 @@ async fn a_move_keeps_successors_and_counts(client: &Client) -> Result<()> {
     let fourth = client.publish_with_details("prices", price("13")).await?;
     assert_eq!(fourth.replacements[0].replaced_message_id, third.message_id());
     let details = client.queue_details("prices").await?;
-    assert_eq!((details.info.counts.ready, details.replaced), (1, 3));
+    assert_eq!((details.counts.ready, details.counts.replaced), (1, 3));
     Ok(())
 }

@@ -126,19 +126,19 @@ async fn messages_are_browsed_and_operated_on_one_by_one() -> Result<()> {
         "a follower knows less"
     );
 
-    let scheduled = many(&cluster, "schedule list jobs")?;
+    let scheduled = many(&cluster, "delayed list jobs")?;
     ensure!(ids(&scheduled) == [&sooner, &later], "{scheduled:?}");
     let rescheduled = many(
         &cluster,
         "message reschedule jobs --dedup-id reminder-1 --delay 1m",
     )?;
     ensure!(rescheduled[0]["message_id"] == later.as_str(), "{rescheduled:?}");
-    let scheduled = many(&cluster, "schedule list jobs")?;
+    let scheduled = many(&cluster, "delayed list jobs")?;
     ensure!(ids(&scheduled) == [&later, &sooner], "{scheduled:?}");
     many(&cluster, &format!("message run-now jobs {sooner}"))?;
     many(&cluster, "message cancel jobs --dedup-id reminder-1")?;
     ensure!(
-        many(&cluster, "schedule list jobs")?.is_empty(),
+        many(&cluster, "delayed list jobs")?.is_empty(),
         "something is scheduled"
     );
 

@@ -24,7 +24,6 @@ async fn what_is_not_there_is_refused_with_a_way_on() -> Result<()> {
         "browse nowhere",
         "browse nowhere --local",
         "delayed list nowhere",
-        "schedule list nowhere",
         "message get nowhere 17-0",
         "message delete nowhere 17-0",
         "redrive nowhere",

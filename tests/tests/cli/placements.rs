@@ -5,7 +5,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::program::run;
 use serde_json::{Value, json};
 
-use super::{DONE, UNREACHABLE, USAGE, ids, many, one, publish, refused, shown, text};
+use super::{DONE, UNREACHABLE, ids, many, one, publish, refused, shown, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_placement_is_created_used_and_deleted() -> Result<()> {
@@ -191,7 +191,5 @@ async fn replicas_follow_the_members_and_a_sick_shard_is_named() -> Result<()> {
     status(&cluster, "degraded", DONE).await?;
     cluster.kill((leader + 2) % 3).await?;
     status(&cluster, "unavailable", UNREACHABLE).await?;
-    let unconfirmed = run(&cluster, &["placement", "recover", "1"])?.exits(USAGE)?;
-    ensure!(unconfirmed.error.contains("--force"), "{unconfirmed:?}");
     Ok(())
 }

@@ -100,7 +100,7 @@ async fn a_follower_serves_offsets_filters_and_gaps() -> Result<()> {
     ensure!(
         !client
             .declare_queue("events")
-            .setting_values(settings)
+            .settings(settings)
             .send()
             .await?
             .created
@@ -207,16 +207,16 @@ async fn machine_version_4_takes_the_settings_that_it_shows_and_refuses_streams(
     let client = cluster.client().await?;
     client.declare_queue("jobs").send().await?;
     let settings = client.queue_details("jobs").await?.settings;
-    assert_eq!(settings.queue_type().as_deref(), Some("quorum"));
+    assert_eq!(settings.queue_type.as_deref(), Some("quorum"));
     for name in ["jobs", "copy"] {
         client
             .declare_queue(name)
-            .setting_values(settings.clone())
+            .settings(settings.clone())
             .send()
             .await?;
         client
             .update_queue(name)
-            .setting_values(settings.clone())
+            .settings(settings.clone())
             .send()
             .await?;
     }

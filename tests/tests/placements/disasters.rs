@@ -6,13 +6,12 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use futures_util::StreamExt as _;
 use quorate_client::Policy;
-use quorate_client::placement::Recovery;
 use quorate_client::schedule::Schedule;
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 
 use super::load::Load;
-use super::{nodes_of, place, settled, spread};
+use super::{nodes_of, place, plan_without, recover, settled, spread};
 use crate::amqp::{self, AmqpCluster};
 
 async fn ready_messages(cluster: &Cluster, queue: &str) -> Result<u64> {
@@ -77,17 +76,7 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
     ensure!(nodes.wait_until("the schedule to wait", awaited).await? == shards[0].id);
     let listed = program::run(nodes, &["cron", "list"])?.output;
     ensure!(listed.matches("waiting for shard").count() == 1, "{listed}");
-    ensure!(
-        client
-            .cluster()
-            .recover_shard(shards[0].id, Recovery::Empty)
-            .await
-            .is_err()
-    );
-    client
-        .cluster()
-        .recover_shard(shards[0].id, Recovery::FromBestReplica)
-        .await?;
+    recover(nodes, &plan_without(nodes, &sick[1..]).await?).await?;
     settled(nodes).await?;
     ensure!(ready_messages(nodes, "sick").await? == 10);
     let late = nodes
@@ -95,18 +84,6 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
         .await?;
     ensure!(late.refused == 0, "{late:?}");
 
-    // The replicas that the recovery has dropped do not come back.
-    nodes.restart(sick[1]).await?;
-    let is_empty = async || {
-        fs::read_dir(nodes.node_dir(sick[1]).join("shards"))
-            .ok()?
-            .next()
-            .is_none()
-            .then_some(())
-    };
-    nodes
-        .wait_until("the old replica to be deleted", is_empty)
-        .await?;
     spread(&client, "sick", 1).await?;
     load.finish(nodes).await
 }
@@ -282,21 +259,13 @@ async fn a_recovery_right_after_a_failure_uses_no_failed_node() -> Result<()> {
     let client = place(&cluster, "orders", 1).await?;
     client.publish("orders", "kept").await?;
     let shard = settled(&cluster).await?.remove(0);
-    let (leader, followers): (Vec<_>, Vec<_>) = shard.replicas.iter().partition(|it| it.role == "leader");
-    cluster.kill_together(&nodes_of(&shard)?[1..]).await?;
+    let nodes = nodes_of(&shard)?;
+    cluster.kill_together(&nodes[1..]).await?;
 
-    let admin = client.cluster();
-    let recovered = async || match admin
-        .recover_shard(shard.id, Recovery::FromNode(followers[0].node_id))
-        .await
-    {
-        Err(error) if error.to_string().contains("is down") => admin
-            .recover_shard(shard.id, Recovery::FromBestReplica)
-            .await
-            .ok(),
-        answer => answer.ok(),
-    };
-    ensure!(cluster.wait_until("a recovery", recovered).await? == leader[0].node_id);
+    let plan = plan_without(&cluster, &nodes[1..]).await?;
+    let source = plan.groups[0].source.as_ref().context("no source")?;
+    ensure!(source.name == format!("node-{}", nodes[0]), "{plan:?}");
+    recover(&cluster, &plan).await?;
     settled(&cluster).await?;
     ensure!(ready_messages(&cluster, "orders").await? == 1);
     Ok(())

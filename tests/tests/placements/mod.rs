@@ -13,11 +13,28 @@ mod replacements;
 mod routing;
 pub(crate) mod same_behaviour;
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use quorate_client::placement::Shard;
+use quorate_client::recovery::RecoveryPlan;
 use quorate_client::{Client, Message, Reason};
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
+
+/// Waits until the survivors agree on a recovery from the loss of these nodes.
+pub(crate) async fn plan_without(cluster: &Cluster, lost: &[usize]) -> Result<RecoveryPlan> {
+    let admin = cluster.client().await?.cluster();
+    let names = Vec::from_iter(lost.iter().map(|node| format!("node-{node}")));
+    let plan = async || Ok(admin.plan_recovery(&names).await?);
+    cluster.wait_until_ok("the plan of a recovery", plan).await
+}
+
+/// Carries out a recovery.
+pub(crate) async fn recover(cluster: &Cluster, plan: &RecoveryPlan) -> Result<()> {
+    let client = cluster.client().await?.with_timeout(Duration::from_mins(1));
+    Ok(client.cluster().recover(plan, |_| {}).await?)
+}
 
 /// Creates a placement with a queue of the same name.
 pub(crate) async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client> {

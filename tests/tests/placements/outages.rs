@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lapin::options::{BasicQosOptions, QueueDeclareOptions};
 use lapin::types::AMQPValue;
-use quorate_client::placement::Recovery;
 use quorate_client::{Client, Message};
 use quorate_proto::v1;
 use quorate_test_cluster::{Builder, Cluster, free_port};
@@ -13,7 +12,7 @@ use quorate_tests::{program, raw};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use super::{nodes_of, place, settled, shard_of};
+use super::{nodes_of, place, plan_without, recover, settled, shard_of};
 use crate::amqp::{self, AmqpCluster, table, text};
 
 /// A group whose messages go to this shard. It leaves the queue empty.
@@ -318,14 +317,7 @@ async fn a_worker_goes_on_without_a_partition_and_is_closed_by_its_recovery() ->
         .await?;
     ensure!(amqp::next(&mut consumer).await?.data == b"second");
 
-    let recover = async || {
-        client
-            .cluster()
-            .recover_shard(shards[0].id, Recovery::FromBestReplica)
-            .await
-            .ok()
-    };
-    cluster.nodes.wait_until("the recovery", recover).await?;
+    recover(&cluster.nodes, &plan_without(&cluster.nodes, &down[..2]).await?).await?;
     let is_closed = async || (!connection.status().connected()).then_some(());
     cluster
         .nodes

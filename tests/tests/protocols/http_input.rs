@@ -229,7 +229,6 @@ async fn a_vhost_is_refused_only_where_an_operation_would_act_on_more() -> Resul
             "DELETE /api/v1/users/x",
             "GET /api/v1/definitions",
             "POST /api/v1/definitions",
-            "POST /api/v1/shards/x/recover",
             "PUT /api/v1/auth",
             "PUT /api/v1/issuers/x",
             "PUT /api/v1/issuers/x/mappings",

@@ -12,6 +12,22 @@ use serde_json::{Value, json};
 use super::Nodes;
 use crate::amqp::{consume, next};
 
+#[tokio::test(flavor = "multi_thread")]
+async fn an_explanation_shows_every_setting_of_its_queue() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    cli(
+        &nodes,
+        "queue declare mail --rate-limit 1/h --rate-burst 1 --max-leased 8",
+    )?;
+    let shown = cli(&nodes, "queue show mail")?["settings"].take();
+    assert_eq!(shown["rate_limit"], "1/h");
+    assert_eq!(shown["max_leased"], 8);
+    assert_eq!(cli(&nodes, "queue explain mail")?["queue"]["settings"], shown);
+    let explained = nodes.http(0, "GET /api/v1/queues/mail/explain", "").await?;
+    assert_eq!(explained.json["queue"]["settings"], shown);
+    Ok(())
+}
+
 /// Runs a command of the CLI on each line, and returns the JSON of the last.
 fn cli(nodes: &Nodes, commands: &str) -> Result<Value> {
     let mut last = None;

@@ -92,8 +92,6 @@ async fn a_placement_is_a_setting_an_argument_and_a_policy_key() -> Result<()> {
         ("DELETE /api/v1/placements/shop", "", 409),
         ("PUT /api/v1/queues/new", r#"{"placement":"other"}"#, 404),
         ("PUT /api/queues/%2F/rabbit", other, 400),
-        ("POST /api/v1/shards/first/recover", "", 400),
-        ("POST /api/v1/shards/9/recover", "", 400),
     ] {
         let response = nodes.http(0, request, body).await?;
         assert_eq!(response.status, status, "{request}: {}", response.json);

@@ -230,7 +230,6 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" cluster.cancel_move CancelMoveRequest {};
         "ma" cluster.get_move_status GetMoveStatusRequest {};
         "a" cluster.rebalance RebalanceRequest {};
-        "a" cluster.recover_shard RecoverShardRequest { shard: 9_u32 };
         "a" cluster.recover_cluster RecoverClusterRequest { dry_run: true };
         "a" cluster.list_forks ListForksRequest {};
         "a" cluster.salvage SalvageRequest { dry_run: true };

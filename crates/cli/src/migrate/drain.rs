@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_amqp_client::{Closed, Delivery};
-use quorate_client::{Client, ImportedMessage, Overflow, PUBLISH_MESSAGES_MAX, QueueDetails, Reason};
+use quorate_client::{Client, ImportedMessage, Overflow, PUBLISH_MESSAGES_MAX, QueueInfo, Reason};
 use tokio::time::Instant;
 
 use super::delays::{self, Delays};
@@ -214,7 +214,7 @@ impl Drain {
         let reader = self.reader.as_mut().expect("it was opened");
         let details = with_keepalive(reader, client.queue_details(&self.queue.name)).await;
         let details = details.map_err(Problem::here)?;
-        let (room, here) = (Room::of(&details), &details.info.counts);
+        let (room, here) = (Room::of(&details), &details.counts);
         if here.consumers + here.leased + here.acked > 0 {
             self.delays.mark_consumed();
         }
@@ -510,25 +510,22 @@ impl Room {
         bytes: u64::MAX,
     };
 
-    pub(super) fn of(QueueDetails { info, settings, .. }: &QueueDetails) -> Self {
-        let counts = &info.counts;
+    pub(super) fn of(QueueInfo { counts, settings, .. }: &QueueInfo) -> Self {
         let nonzero = |limit: Option<u64>| limit.filter(|limit| *limit > 0);
         let free = |limit: Option<u64>, used| limit.map_or(u64::MAX, |limit| limit.saturating_sub(used));
-        let byte_limits = [
-            nonzero(settings.max_bytes()),
-            settings.max_ready_bytes().flatten(),
-        ];
+        let byte_limits = [nonzero(settings.max_bytes), settings.max_ready_bytes.flatten()];
         let bytes_max = byte_limits.into_iter().flatten().min();
         let is_placed = settings
-            .placement()
+            .placement
+            .as_ref()
             .is_some_and(|name| !matches!(name.as_str(), "" | "root"));
-        let drops_by_partition = is_placed && settings.overflow() == Some(Overflow::DropHead);
+        let drops_by_partition = is_placed && settings.overflow == Some(Overflow::DropHead);
         Self {
             count: free(
-                nonzero(settings.max_length()),
+                nonzero(settings.max_length),
                 counts.ready + counts.delayed + counts.leased,
             )
-            .min(free(settings.max_ready().flatten(), counts.ready)),
+            .min(free(settings.max_ready.flatten(), counts.ready)),
             body_bytes_max: BODY_BYTES_MAX.min(bytes_max.unwrap_or(u64::MAX)),
             bytes: free(bytes_max.filter(|_| drops_by_partition), counts.bytes),
         }

@@ -1,6 +1,6 @@
 //! The result of a migration or a dry run: the counts of both sides, notes, problems, and the exit code.
 
-use quorate_client::{ImportReport, QueueDetails};
+use quorate_client::{ImportReport, QueueInfo};
 use serde::Serialize;
 use serde_json::json;
 
@@ -337,8 +337,8 @@ impl Row {
     }
 
     /// The messages of a queue here, unless a partition did not answer.
-    pub(super) fn count_of(details: Option<QueueDetails>) -> Option<u64> {
-        let counts = details.filter(|details| details.partial.is_none())?.info.counts;
+    pub(super) fn count_of(details: Option<QueueInfo>) -> Option<u64> {
+        let counts = details.filter(|details| details.partial.is_none())?.counts;
         Some(counts.ready + counts.delayed + counts.leased + counts.dead)
     }
 }

@@ -77,7 +77,7 @@ impl StreamCopy {
             }
         }
         if is_first {
-            let counts = client.queue_details(&queue.name).await?.info.counts;
+            let counts = client.queue_details(&queue.name).await?.counts;
             self.has_removed = counts.published > counts.ready;
             self.may_repeat = self.has_removed && self.last.is_none();
         }

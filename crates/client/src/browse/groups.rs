@@ -73,7 +73,6 @@ impl Browse {
     }
 
     async fn add_up_groups(mut self, to_the_end: bool) -> Result<DeadLetterGroups> {
-        // An older node refuses this state, but would ignore `group_dead_letters`.
         self.request
             .filter
             .get_or_insert_default()

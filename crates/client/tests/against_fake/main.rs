@@ -4,7 +4,6 @@
 mod buffering;
 mod calls;
 mod consuming;
-mod deprecated_names;
 mod extending;
 mod fake;
 mod idempotence;

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use quorate_client::{
-    Binding, Destination, Duplicate, Error, ExchangeKind, HeaderMatch, Message, MessageState, Reason, Target,
+    Binding, Destination, Error, ExchangeKind, HeaderMatch, Message, MessageState, Reason, Target,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::binding::Destination as WireDestination;
@@ -89,11 +89,11 @@ async fn what_had_no_route_and_what_was_known_is_told_by_its_place() {
         .await
         .unwrap();
     assert_eq!(published.unroutable, [1]);
-    let known = Duplicate {
-        place: 2,
-        state: MessageState::Leased,
-    };
-    assert_eq!(published.duplicates, [known]);
+    let known = published
+        .duplicates
+        .iter()
+        .map(|known| (known.place, known.state));
+    assert_eq!(Vec::from_iter(known), [(2, MessageState::Leased)]);
     assert_eq!(published.duplicate(), None, "the first is new");
 }
 

@@ -1,4 +1,4 @@
-use quorate_client::{Error, JournalGap, Reason, TraceQuery};
+use quorate_client::{Error, Reason, TraceQuery};
 use quorate_proto::v1;
 use quorate_proto::v1::trace_request::Message as WireTraced;
 
@@ -42,7 +42,10 @@ async fn what_one_journal_does_not_have_another_may() {
     let trace = client(&[&a.address, &silent]).trace("5-0").await.unwrap();
     let changes: Vec<_> = trace.events.iter().map(|event| event.change.as_str()).collect();
     assert_eq!(changes, ["published", "leased", "acked"]);
-    assert_eq!(trace.gaps, [JournalGap { from: 7, to: 7 }]);
+    assert_eq!(
+        Vec::from_iter(trace.gaps.iter().map(|gap| (gap.from, gap.to))),
+        [(7, 7)]
+    );
     let begins: Vec<_> = trace.nodes.iter().map(|node| node.begins_at_index).collect();
     assert_eq!(begins, [1, 6]);
     assert_eq!(trace.failed.len(), 1);

@@ -67,12 +67,11 @@ export async function loadSettings() {
 
 /**
  * @param {Queue["settings"]} settings
- * @returns {Setting[]} Those of the queue's type, unless an older leader does not report them. The type itself never
- *   changes.
+ * @returns {Setting[]} Those of the queue's type, with the placement only if it has one. The type itself never changes.
  */
 function settingsOf(settings) {
   const own = table.filter((it) => (settings.type === "stream" ? it.of_streams : it.of_queues) && it.name !== "type");
-  return own.filter(({ name }) => name in settings);
+  return own.filter(({ name }) => name !== "placement" || settings.placement);
 }
 
 /**

@@ -479,7 +479,7 @@ async fn delete_vhost(
     Ok(Json(VhostDeleted { vhost: name, result }))
 }
 
-pub(super) async fn member_id(client: &Client, node: &str) -> Result<u64> {
+async fn member_id(client: &Client, node: &str) -> Result<u64> {
     find_member(node, &client.cluster().status().await?)
 }
 

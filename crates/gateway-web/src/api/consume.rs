@@ -257,14 +257,14 @@ pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> jso
 
 /// `at_ms` is its time as a wall time.
 pub(super) fn dead_letter_of(at_ms: u64, dead: DeadLetter) -> json::DeadLetter {
-    json::DeadLetter {
-        origin_queue: dead.origin.as_str().to_owned(),
-        reason: dead.reason.name().to_owned(),
-        attempts: dead.attempts,
-        first_error: given(dead.first_error),
-        last_error: given(dead.last_error),
-        at_ms,
-    }
+    let mut shown = json::DeadLetter::default();
+    dead.origin.as_str().clone_into(&mut shown.origin_queue);
+    dead.reason.name().clone_into(&mut shown.reason);
+    shown.attempts = dead.attempts;
+    shown.first_error = given(dead.first_error);
+    shown.last_error = given(dead.last_error);
+    shown.at_ms = at_ms;
+    shown
 }
 
 pub(super) fn given(text: String) -> Option<String> {

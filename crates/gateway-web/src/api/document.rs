@@ -9,14 +9,13 @@ use crate::problem::{self, Problem};
 
 /// The operations that refuse `?vhost=`: a caller could mean one vhost's part of their subject, and they act on all of it.
 /// Every other operation takes the parameter, and ignores it if its subject has no such parts.
-const WITHOUT_VHOST: [&str; 11] = [
+const WITHOUT_VHOST: [&str; 10] = [
     "cancel_move",
     "delete_issuer",
     "delete_user",
     "export_definitions",
     "import_definitions",
     "map_claim",
-    "recover_shard",
     "set_auth",
     "set_issuer",
     "set_user_quota",

@@ -133,9 +133,9 @@ impl Routes {
 
 /// Where a change by the node's handle stands in the log.
 fn position(position: Position, broker: &quorate_node::Broker) -> quorate_json::Position {
-    quorate_json::Position {
-        cluster_time_ms: broker.wall_offset().show(position.at),
-        log_index: position.index,
-        term: position.term,
-    }
+    let mut shown = quorate_json::Position::default();
+    shown.cluster_time_ms = broker.wall_offset().show(position.at);
+    shown.log_index = position.index;
+    shown.term = position.term;
+    shown
 }

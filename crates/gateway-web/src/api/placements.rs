@@ -4,16 +4,14 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
-use quorate_client::placement::{MoveBuilder, Recovery};
-use quorate_json::{
-    self as json, DefaultPlacement, PlacementCreated, PlacementDeleted, Rebalance, ShardRecovered,
-};
+use quorate_client::placement::MoveBuilder;
+use quorate_json::{self as json, DefaultPlacement, PlacementCreated, PlacementDeleted, Rebalance};
 use quorate_node::BrokerError;
 use quorate_node::types::{PlacementName, Rejection};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use super::cluster::{SkipCheck, member_id};
+use super::cluster::SkipCheck;
 use super::{Answer, Routes, routes};
 use crate::caller::{Caller, ClusterCaller};
 use crate::input::{Input, Query};
@@ -33,17 +31,6 @@ struct PlacementInput {
 struct DefaultPlacementInput {
     /// The name of a placement, or `root` for none.
     placement: String,
-}
-
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct RecoveryInput {
-    /// The id, the name or the client address of the member whose replica is kept. The default is the running member
-    /// whose replica has the latest log.
-    node: Option<String>,
-    /// Start without messages. It is refused while a running member has a replica.
-    #[serde(default)]
-    empty: bool,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -80,7 +67,6 @@ pub(super) fn routes() -> Routes {
         move_queues as MOVE_QUEUES,
         cancel_move as CANCEL_MOVE,
         rebalance as REBALANCE,
-        recover_shard as RECOVER_SHARD,
     }
 }
 
@@ -188,27 +174,4 @@ async fn rebalance(
 ) -> Answer<Rebalance> {
     let moves_left = client.cluster().force(force == Some(true)).rebalance().await?;
     Ok(Json(Rebalance { moves_left }))
-}
-
-/// Restart a shard that has lost its majority for good. This can lose confirmed messages.
-#[utoipa::path(post, path = "/api/v1/shards/{shard}/recover", request_body = RecoveryInput)]
-async fn recover_shard(
-    ClusterCaller(client): ClusterCaller,
-    Path(shard): Path<String>,
-    Input(RecoveryInput { node, empty }): Input<RecoveryInput>,
-) -> Answer<ShardRecovered> {
-    let shard = shard
-        .parse()
-        .map_err(|_| Problem::of_field("shard", "the id of a shard is a number, such as 3"))?;
-    let recovery = match (node, empty) {
-        (None, false) => Recovery::FromBestReplica,
-        (Some(node), false) => Recovery::FromNode(member_id(&client, &node).await?),
-        (None, true) => Recovery::Empty,
-        (Some(_), true) => return Err(Problem::invalid("give either node or empty")),
-    };
-    let node_id = client.cluster().recover_shard(shard, recovery).await?;
-    Ok(Json(ShardRecovered {
-        shard,
-        node_id: node_id.to_string(),
-    }))
 }

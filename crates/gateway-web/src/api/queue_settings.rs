@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use quorate_client::{Overflow, QUEUE_SETTINGS, SettingKind, SettingValue, SettingValues};
+use quorate_client::{Overflow, QUEUE_SETTINGS, QueueSettings, SettingKind, SettingValue};
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use utoipa::openapi::schema::AdditionalProperties;
@@ -12,7 +12,7 @@ use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
 /// Queue settings. `null` removes a limit for which zero is a valid value, and leaves any other setting unset.
-pub(super) struct QueueSettingsInput(pub(super) SettingValues);
+pub(super) struct QueueSettingsInput(pub(super) QueueSettings);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -23,7 +23,7 @@ enum OverflowInput {
 
 impl<'de> Deserialize<'de> for QueueSettingsInput {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self(SettingValues::default()))
+        deserializer.deserialize_map(Self(QueueSettings::default()))
     }
 }
 

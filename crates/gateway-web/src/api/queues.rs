@@ -38,7 +38,7 @@ struct Purge {
 #[derive(Serialize, ToSchema)]
 struct QueueList {
     /// In the order of their names.
-    #[schema(value_type = Vec<json::QueueWithPolicies>)]
+    #[schema(value_type = Vec<json::QueueInfo>)]
     queues: Vec<Box<RawValue>>,
 }
 
@@ -122,7 +122,7 @@ async fn list_queues(Caller(client): Caller) -> Answer<QueueList> {
     // The text takes less memory than the fields.
     let queues = client
         .queue_listing()
-        .map_ok(|queue| to_raw_value(&json::listed_queue(&queue)).expect("all keys are strings"));
+        .map_ok(|queue| to_raw_value(&queue).expect("all keys are strings"));
     Ok(Json(QueueList {
         queues: queues.try_collect().await?,
     }))
@@ -130,8 +130,8 @@ async fn list_queues(Caller(client): Caller) -> Answer<QueueList> {
 
 /// Show the settings and counts of a queue.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}")]
-async fn show_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<json::QueueDetails> {
-    Ok(Json(json::queue_details(&client.queue_details(&queue).await?)))
+async fn show_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<json::DeclaredQueue> {
+    Ok(Json(client.queue_details(&queue).await?.into()))
 }
 
 /// Create a queue, or check that it has these settings.
@@ -141,11 +141,7 @@ async fn declare_queue(
     Path(queue): Path<String>,
     Input(settings): Input<QueueSettingsInput>,
 ) -> Answer<QueueDeclared> {
-    let declared = client
-        .declare_queue(&queue)
-        .setting_values(settings.0)
-        .send()
-        .await?;
+    let declared = client.declare_queue(&queue).settings(settings.0).send().await?;
     Ok(Json(QueueDeclared {
         position: declared.commit,
         created: declared.created,
@@ -160,7 +156,7 @@ async fn update_queue(
     Path(queue): Path<String>,
     Input(settings): Input<QueueSettingsInput>,
 ) -> Answer<QueueUpdated> {
-    let update = client.update_queue(&queue).setting_values(settings.0.clone());
+    let update = client.update_queue(&queue).settings(settings.0.clone());
     let (commit, side_effects) = client.with_side_effects(Some(&queue), update.send()).await?;
     // Discarded: the update is done, and its answer then only lacks a hint.
     let details = client.queue_details(&queue).await.unwrap_or_default();
@@ -200,7 +196,7 @@ async fn list_consumers(Caller(client): Caller, Path(queue): Path<String>) -> An
 /// Explain why a queue delivers nothing.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/explain")]
 async fn explain_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<json::Explanation> {
-    Ok(Json(json::explanation(&client.explain_queue(&queue).await?)))
+    Ok(Json(client.explain_queue(&queue).await?))
 }
 
 /// Stop delivering the messages of a queue.

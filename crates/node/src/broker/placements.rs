@@ -2,7 +2,7 @@
 
 use quorate_core::MachineVersion;
 use quorate_core::access::Role;
-use quorate_core::ids::{NodeId, PlacementName, RequestId, ShardId, VhostName};
+use quorate_core::ids::{PlacementName, RequestId, VhostName};
 use quorate_core::limits::PARTITIONS_MAX;
 use quorate_core::outcome::Reply;
 use quorate_core::placement::{PlacementChange, Placements, REPLICAS_DEFAULT, replica_count};
@@ -114,20 +114,6 @@ impl Broker {
             .services
             .placements
             .moves_left(&self.groups().look_at_placements(Placements::clone)))
-    }
-
-    /// Makes one replica the only one of a shard that has no leader, or starts the shard without messages. Returns its node.
-    pub async fn recover_shard(
-        &self,
-        shard: ShardId,
-        node: Option<NodeId>,
-        is_empty: bool,
-    ) -> Result<NodeId, BrokerError> {
-        self.requester.rights_on_leader()?.role(Role::Admin)?;
-        self.services
-            .placements
-            .restart_shard(&self.requester, shard, node, is_empty)
-            .await
     }
 
     /// The placements as this node knows them. It needs no leader, but a node that has not joined yet answers `NoLeader`.

@@ -207,14 +207,6 @@ impl Reports {
         reports
     }
 
-    /// Waits until every report is renewed or has expired, so that a node that has just failed no longer counts as up.
-    pub(crate) async fn refresh(&self) {
-        let asked = Instant::now();
-        while self.unexpired().values().any(|(at, _)| *at < asked) {
-            tokio::time::sleep(PAUSE).await;
-        }
-    }
-
     /// This node has stopped its replica of a shard.
     pub(crate) fn forget(&self, shard: ShardId) {
         self.own.lock().remove(&shard);

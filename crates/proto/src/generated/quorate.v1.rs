@@ -5366,23 +5366,6 @@ pub struct RebalanceResponse {
     #[prost(uint32, tag = "1")]
     pub moves_left: u32,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecoverShardRequest {
-    #[prost(uint32, tag = "1")]
-    pub shard: u32,
-    /// The node whose replica is kept. 0 selects the replica with the latest log on a running node.
-    #[prost(uint64, tag = "2")]
-    pub node_id: u64,
-    /// Starts the shard without messages. Refused while a running node has one of its replicas.
-    #[prost(bool, tag = "3")]
-    pub empty: bool,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RecoverShardResponse {
-    /// The node that has the shard's only replica now.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoverClusterRequest {
     /// Ids, names or addresses. They must name every member that does not answer, and no other. One that names no member is
@@ -6575,31 +6558,6 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("quorate.v1.Cluster", "Rebalance"));
             self.inner.unary(req, path, codec).await
         }
-        /// Restarts a shard that has lost its majority for good, from one replica or empty. Leader only.
-        pub async fn recover_shard(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RecoverShardRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RecoverShardResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/quorate.v1.Cluster/RecoverShard",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("quorate.v1.Cluster", "RecoverShard"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Takes the next step of a recovery from the loss of nodes, or only describes it. Call it until nothing is waited for.
         /// Any member serves it, also without a leader, or names the member that does. Idempotent.
         pub async fn recover_cluster(
@@ -6904,14 +6862,6 @@ pub mod cluster_server {
             request: tonic::Request<super::RebalanceRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RebalanceResponse>,
-            tonic::Status,
-        >;
-        /// Restarts a shard that has lost its majority for good, from one replica or empty. Leader only.
-        async fn recover_shard(
-            &self,
-            request: tonic::Request<super::RecoverShardRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RecoverShardResponse>,
             tonic::Status,
         >;
         /// Takes the next step of a recovery from the loss of nodes, or only describes it. Call it until nothing is waited for.
@@ -7775,51 +7725,6 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RebalanceSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/quorate.v1.Cluster/RecoverShard" => {
-                    #[allow(non_camel_case_types)]
-                    struct RecoverShardSvc<T: Cluster>(pub Arc<T>);
-                    impl<
-                        T: Cluster,
-                    > tonic::server::UnaryService<super::RecoverShardRequest>
-                    for RecoverShardSvc<T> {
-                        type Response = super::RecoverShardResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RecoverShardRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Cluster>::recover_shard(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RecoverShardSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -85,7 +85,6 @@ pub const DELETE_PLACEMENT: Rpc = Rpc { path: "/quorate.v1.Cluster/DeletePlaceme
 pub const SET_DEFAULT_PLACEMENT: Rpc = Rpc { path: "/quorate.v1.Cluster/SetDefaultPlacement", kind: Kind::Change, role: Role::Admin, retry: Retry::WithId, audit: Some("set a default placement"), action: "set default placement", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const LIST_PLACEMENTS: Rpc = Rpc { path: "/quorate.v1.Cluster/ListPlacements", kind: Kind::Read, role: Role::Any, retry: Retry::Always, audit: None, action: "list placements", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const REBALANCE: Rpc = Rpc { path: "/quorate.v1.Cluster/Rebalance", kind: Kind::Change, role: Role::Admin, retry: Retry::Idempotent, audit: Some("rebalance"), action: "rebalance", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
-pub const RECOVER_SHARD: Rpc = Rpc { path: "/quorate.v1.Cluster/RecoverShard", kind: Kind::Change, role: Role::Admin, retry: Retry::Never, audit: Some("recover a shard"), action: "recover shard", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const RECOVER_CLUSTER: Rpc = Rpc { path: "/quorate.v1.Cluster/RecoverCluster", kind: Kind::Change, role: Role::Admin, retry: Retry::Idempotent, audit: Some("recover the cluster"), action: "recover cluster", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const LIST_FORKS: Rpc = Rpc { path: "/quorate.v1.Cluster/ListForks", kind: Kind::List, role: Role::Admin, retry: Retry::Always, audit: None, action: "list forks", nested: UNLISTED, has_messages: false, has_file: false, is_stream: false };
 pub const SALVAGE: Rpc = Rpc { path: "/quorate.v1.Cluster/Salvage", kind: Kind::Change, role: Role::Admin, retry: Retry::Never, audit: Some("salvage messages"), action: "salvage", nested: Message(&[(1, Message(&[]))]), has_messages: true, has_file: false, is_stream: false };
@@ -111,7 +110,6 @@ macro_rules! cluster_rpcs { ($rows:ident) => { $rows! {
     SET_DEFAULT_PLACEMENT WithId set_default_placement(SetDefaultPlacementRequest) -> SetDefaultPlacementResponse;
     LIST_PLACEMENTS Always list_placements(ListPlacementsRequest) -> ListPlacementsResponse;
     REBALANCE Idempotent rebalance(RebalanceRequest) -> RebalanceResponse;
-    RECOVER_SHARD Never recover_shard(RecoverShardRequest) -> RecoverShardResponse;
     RECOVER_CLUSTER Idempotent recover_cluster(RecoverClusterRequest) -> RecoverClusterResponse;
     LIST_FORKS Always list_forks(ListForksRequest) -> ListForksResponse;
     SALVAGE Never salvage(SalvageRequest) -> SalvageResponse;
@@ -249,7 +247,6 @@ pub fn find(path: &str) -> Option<&'static Rpc> {
         "/quorate.v1.Cluster/SetDefaultPlacement" => Some(&SET_DEFAULT_PLACEMENT),
         "/quorate.v1.Cluster/ListPlacements" => Some(&LIST_PLACEMENTS),
         "/quorate.v1.Cluster/Rebalance" => Some(&REBALANCE),
-        "/quorate.v1.Cluster/RecoverShard" => Some(&RECOVER_SHARD),
         "/quorate.v1.Cluster/RecoverCluster" => Some(&RECOVER_CLUSTER),
         "/quorate.v1.Cluster/ListForks" => Some(&LIST_FORKS),
         "/quorate.v1.Cluster/Salvage" => Some(&SALVAGE),

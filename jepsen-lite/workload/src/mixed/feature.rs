@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use jepsen_lite_core::definition::Permit;
-use quorate_client::{Overflow, QUEUE_SETTINGS, SettingKind, SettingValue, SettingValues};
+use quorate_client::{Overflow, QUEUE_SETTINGS, QueueSettings, SettingKind, SettingValue};
 use serde_json::{Map, Value};
 
 macro_rules! features {
@@ -193,8 +193,8 @@ pub(super) fn table(json: &str) -> FieldTable {
 }
 
 /// JSON objects as native settings. A later one overrides an earlier one.
-pub(super) fn setting_values<'a>(objects: impl IntoIterator<Item = &'a str>) -> SettingValues {
-    let mut values = SettingValues::default();
+pub(super) fn setting_values<'a>(objects: impl IntoIterator<Item = &'a str>) -> QueueSettings {
+    let mut values = QueueSettings::default();
     for (name, value) in objects.into_iter().flat_map(object) {
         let setting = QUEUE_SETTINGS.iter().find(|setting| setting.name == name);
         let setting = setting.unwrap_or_else(|| panic!("{name} is no queue setting"));

@@ -106,7 +106,7 @@ impl Mixed {
             Step::ClearPolicy => drop(client.clear_policy(policy, kind).await?),
             Step::UpdateQueue => {
                 let settings = setting_values([self.permit_some_settings(me, queue, rng)?]);
-                client.update_queue(queue).setting_values(settings).send().await?;
+                client.update_queue(queue).settings(settings).send().await?;
             }
             Step::Pause => {
                 client.pause_queue(queue).await?;

@@ -214,7 +214,7 @@ impl<'a> Admin<'a> {
             let target = dead_letters
                 .and_then(|route| route.key.clone())
                 .unwrap_or_default();
-            let declare = client.declare_queue(queue.name).setting_values(settings);
+            let declare = client.declare_queue(queue.name).settings(settings);
             declare
                 .placement(queue.placement)
                 .dead_letter_queue(target)
@@ -247,7 +247,7 @@ impl<'a> Admin<'a> {
         for row in queue.rows.iter().filter(|row| row.arguments == NONE) {
             client
                 .update_queue(queue.name)
-                .setting_values(setting_values([row.settings]))
+                .settings(setting_values([row.settings]))
                 .send()
                 .await?;
         }

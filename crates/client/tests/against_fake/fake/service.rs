@@ -402,11 +402,4 @@ impl Cluster for Node {
     async fn salvage(&self, request: Request<v1::SalvageRequest>) -> Answer<v1::SalvageResponse> {
         self.reply(request)
     }
-
-    async fn recover_shard(
-        &self,
-        request: Request<v1::RecoverShardRequest>,
-    ) -> Answer<v1::RecoverShardResponse> {
-        self.reply(request)
-    }
 }

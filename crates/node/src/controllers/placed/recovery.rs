@@ -4,14 +4,12 @@
 //! fails before that, another recovery can continue from one of them.
 
 use quorate_core::ids::{NodeId, ShardId};
-use quorate_core::placement::{PlacementChange, ShardRecord};
+use quorate_core::placement::ShardRecord;
 use quorate_mutants::mutant;
 use quorate_raft::{LogEnd, MemberStatus, RunningLogs};
 
 use super::PlacementController;
-use crate::common::error::BrokerError;
 use crate::groups::{Log, NodeReport};
-use crate::requests::Requester;
 
 /// A running or stopped replica on a node that is up.
 #[derive(Clone)]
@@ -86,110 +84,6 @@ impl PlacementController {
         self.groups.report_of(node)?.dirs.start_errors.remove(&shard)
     }
 
-    /// On the root's leader: restarts a shard from one replica, or empty. Returns the node of that replica.
-    pub(crate) async fn restart_shard(
-        &self,
-        operator: &Requester,
-        shard: ShardId,
-        node: Option<NodeId>,
-        is_empty: bool,
-    ) -> Result<NodeId, BrokerError> {
-        let current_record = || {
-            let record = self
-                .groups
-                .look_at_placements(|all| all.shards.get(&shard).cloned());
-            record.ok_or_else(|| invalid("shard", format!("there is no shard {shard}")))
-        };
-        current_record()?;
-        self.groups.shards().reports.refresh().await;
-        if self.groups.wait_for_leader(shard).await.is_ok() {
-            return Err(invalid(
-                "shard",
-                format!("shard {shard} has a leader, and needs no recovery"),
-            ));
-        }
-        let _deciding = self.deciding.lock().await;
-        let record = current_record()?;
-        if node.is_none() || is_empty {
-            self.check_standbys_are_up(shard)?;
-        }
-        let (node, since) = match is_empty {
-            true => self
-                .check_no_replica(shard, &record)
-                .map(|()| (self.groups.node_id(), None))?,
-            false => self
-                .choose_replica(shard, &record, node)
-                .map(|it| (it.node, Some(it.since)))?,
-        };
-        operator
-            .change_placement(None, PlacementChange::Recover { shard, node, since })
-            .await?;
-        Ok(node)
-    }
-
-    /// The operator has given up the voters that are down, but may not know that a standby is down too.
-    fn check_standbys_are_up(&self, shard: ShardId) -> Result<(), BrokerError> {
-        let members = self.groups.root().consensus.status().members;
-        match members
-            .iter()
-            .find(|it| it.standby && self.groups.report_of(it.node_id).is_none())
-        {
-            Some(down) => Err(invalid(
-                "shard",
-                format!(
-                    "standby {} does not answer, and may have the latest log of shard {shard}; try again when it runs, or name \
-                 the node to recover from, or remove the standby from the cluster",
-                    down.name
-                ),
-            )),
-            None => Ok(()),
-        }
-    }
-
-    fn check_no_replica(&self, shard: ShardId, record: &ShardRecord) -> Result<(), BrokerError> {
-        match self.recovery_candidates(shard, record).pop() {
-            Some(best) => Err(invalid("empty", best.advice(shard))),
-            None => Ok(()),
-        }
-    }
-
-    fn choose_replica(
-        &self,
-        shard: ShardId,
-        record: &ShardRecord,
-        node: Option<NodeId>,
-    ) -> Result<Candidate, BrokerError> {
-        let is_allowed = |other| node.is_none_or(|node| node == other);
-        let (candidates, first) = (self.recovery_candidates(shard, record), &record.replicas[0]);
-        let is_first = |it: &Candidate| (it.node, it.since) == (first.node, first.since);
-        if record.is_recovering && is_allowed(first.node) && candidates.iter().any(is_first) {
-            let problem = format!("shard {shard} is being recovered; see `quorate cluster status`");
-            return Err(invalid("shard", problem));
-        }
-        if node.is_none()
-            && candidates.len() > 1
-            && let Some(unread) = candidates.iter().find(|it| it.log.end().is_none())
-        {
-            return Err(invalid("shard", unread.why_unread(shard)));
-        }
-        let chosen = candidates.iter().rfind(|it| is_allowed(it.node));
-        chosen.cloned().ok_or_else(|| {
-            let problem = match candidates.last() {
-                Some(best) => format!("that node is down or has no replica, but {}", best.advice(shard)),
-                None => format!(
-                    "no running node has a replica of shard {shard}; start a node that has one, or start the shard empty, \
-                     which loses its messages"
-                ),
-            };
-            invalid(if node.is_some() { "node_id" } else { "shard" }, problem)
-        })
-    }
-
-    /// The replicas that may have messages of a shard, the best one last.
-    fn recovery_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
-        ranked(self.unranked_candidates(shard, record))
-    }
-
     fn unranked_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
         let mut candidates = Vec::new();
         for member in self.groups.root().consensus.status().members {
@@ -254,21 +148,11 @@ impl Candidate {
     fn why_unread(&self, shard: ShardId) -> String {
         format!(
             "node {} has not been able to read its replica of shard {shard}, which may have the latest entries; see that \
-             node's log and try again, or name the node to recover from with `quorate placement recover {shard} --node`",
+             node's log and try again, or give that replica up: stop the node, move the replica's directory out of `shards`, \
+             and start the node again",
             self.node_name
         )
     }
-
-    fn advice(&self, shard: ShardId) -> String {
-        format!(
-            "node {} has a replica of shard {shard}; recover from that instead",
-            self.node_name
-        )
-    }
-}
-
-fn invalid(field: &'static str, problem: String) -> BrokerError {
-    BrokerError::Invalid { field, problem }
 }
 
 /// The command that recovers from the loss of these members, in backticks.

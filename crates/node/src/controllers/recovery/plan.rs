@@ -116,14 +116,19 @@ impl ClusterRecovery<'_> {
     }
 
     async fn running_logs(&self, shard: ShardId, nodes: &[NodeId]) -> Result<RunningLogs, BrokerError> {
-        self.groups().root().consensus.running_logs(shard, nodes).await.map_err(|node| {
-            let mut members = self.groups().status().members.into_iter();
-            let name = members.find(|it| it.node_id == node).map(|it| it.name);
-            BrokerError::UpgradePending(format!(
-                "node {} runs an older release; upgrade it, or use `quorate placement recover` or --force-new-cluster",
-                name.unwrap_or_default()
-            ))
-        })
+        self.groups()
+            .root()
+            .consensus
+            .running_logs(shard, nodes)
+            .await
+            .map_err(|node| {
+                let mut members = self.groups().status().members.into_iter();
+                let name = members.find(|it| it.node_id == node).map(|it| it.name);
+                BrokerError::UpgradePending(format!(
+                    "node {} runs an older release; upgrade it, or use --force-new-cluster",
+                    name.unwrap_or_default()
+                ))
+            })
     }
 }
 
