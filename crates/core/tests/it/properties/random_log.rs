@@ -884,7 +884,7 @@ fn route_letters(broker: &StateMachine, log: &[Entry]) -> Command {
             exchange: publish.target.exchange().cloned(),
             routing_key: fields.routing_key,
             extra_keys: Vec::new(),
-            headers: Some(fields.headers).filter(|_| broker.routes_by_header("")),
+            headers: broker.routes_by_header("").then_some(fields.headers),
         })
     };
     let letters = unread
