@@ -40,7 +40,7 @@ impl Life {
         audit.opened(NodeId(11));
         Self {
             audit,
-            state: StateMachine::new(),
+            state: StateMachine::before_log(),
             index: 0,
             sequence: 0,
         }
