@@ -360,7 +360,6 @@ impl Config {
                 _ if has_proxies || addresses.any(|ip| !ip.to_canonical().is_loopback()) => Exposure::Closed,
                 _ => Exposure::Loopback,
             },
-            admits_guest: is_rabbitmq,
             loopback_users: translated.loopback_users,
             follows_rabbitmq: is_rabbitmq,
         };

@@ -25,7 +25,7 @@ const NODE_IS_CLOSED: &str = "this node can be reached from a network, so it nee
 const CLIENT_IS_PROXIED: &str = "a request through a proxy needs the login of a user other than guest; add one with \
     `quorate user add NAME --role admin`, or start the node with --open";
 
-/// Deleting `guest`, or importing users, requires logins also of a cluster that has none.
+/// Logins are required, and no user is an administrator. Deleting `guest`, or importing users, can lead to that.
 fn lacks_administrator(state: &StateMachine) -> bool {
     state.requires_logins() && !state.users().iter().any(|(_, user)| user.role == Role::Admin)
 }
@@ -52,7 +52,7 @@ impl Access {
             _ if state.is_auth_enabled() => {
                 Err(refused("guest cannot log in while authentication is enabled"))
             }
-            Exposure::Closed if !self.logins.admits_guest => Err(refused(NODE_IS_CLOSED)),
+            Exposure::Closed if !self.logins.follows_rabbitmq => Err(refused(NODE_IS_CLOSED)),
             _ => Ok(()),
         }
     }
@@ -66,7 +66,7 @@ impl Access {
     pub(crate) fn is_stricter_than(&self, state: &StateMachine) -> bool {
         let admits_guest = state.guest_hash().is_some() && !state.is_auth_enabled();
         self.logins.exposure == Exposure::Closed
-            && (!state.requires_logins() || (admits_guest && !self.logins.admits_guest))
+            && (!state.requires_logins() || (admits_guest && !self.logins.follows_rabbitmq))
     }
 
     /// The cluster has the rule of this node's setting `require-login`.
@@ -108,7 +108,7 @@ impl Login {
             &self.access.logins,
             self.caller.user.as_ref().map(|user| &user.name),
         );
-        let is_public = name.is_none_or(|name| name.as_str() == GUEST && !logins.admits_guest);
+        let is_public = name.is_none_or(|name| name.as_str() == GUEST && !logins.follows_rabbitmq);
         if self.is_proxied && is_public && logins.exposure == Exposure::Loopback {
             return Err(refused(CLIENT_IS_PROXIED));
         }

@@ -42,11 +42,10 @@ pub(crate) const BATCHES_MAX: usize = 4;
 pub struct Logins {
     /// Who can reach the client ports.
     pub exposure: Exposure,
-    /// `guest` may log in from a network, as in RabbitMQ's image.
-    pub admits_guest: bool,
     /// These users can log in only from a loopback address.
     pub loopback_users: BTreeSet<UserName>,
-    /// Permissions are as strict as RabbitMQ's: they restrict an administrator too, and a publish to a queue needs the default exchange.
+    /// The rules of RabbitMQ's image: `guest` may log in from a network, permissions restrict an administrator too, and
+    /// a publish to a queue needs the default exchange.
     pub follows_rabbitmq: bool,
 }
 
