@@ -24,7 +24,7 @@ pub(super) async fn check_call(call: &Call) -> Result<()> {
         ("vhosts", 1) | ("feature-flags", 2) => &["administrator"],
         ("connections", 2) if call.has("user") && !is_caller(call) => &["monitoring", "administrator"],
         ("consumers", _) => return Ok(()),
-        // A monitor sees a vhost without permissions only in the lists of all vhosts.
+        // A monitor needs permissions in a vhost that the path names.
         (resource, _) => {
             let is_exempt = resource != "aliveness-test" && call.broker.has_role(Role::Admin);
             if call.has("vhost") && !is_exempt && call.broker.has_role(Role::Monitor) {
@@ -38,9 +38,7 @@ pub(super) async fn check_call(call: &Call) -> Result<()> {
 
 /// Whether a list of exchanges, bindings or policies has those of this vhost.
 pub(super) fn lists_definitions(call: &Call, vhost: &VhostName) -> bool {
-    !call.visitor.web.checks_tags
-        || call.broker.has_role(Role::Admin)
-        || call.broker.check_connection(vhost).is_ok()
+    !call.visitor.web.checks_tags || call.broker.has_role(Role::Admin) || call.broker.may_connect(vhost)
 }
 
 fn is_caller(call: &Call) -> bool {

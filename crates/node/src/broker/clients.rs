@@ -33,6 +33,12 @@ impl Broker {
         self.rights()?.connection(vhost)
     }
 
+    /// Whether the caller may open a connection to the vhost. A no is not logged.
+    #[must_use]
+    pub fn may_connect(&self, vhost: &VhostName) -> bool {
+        (self.rights()).is_ok_and(|rights| rights.quietly().connection(vhost).is_ok())
+    }
+
     /// This node's address for [`open_relay`](Self::open_relay).
     #[must_use]
     pub fn relay_address(&self) -> String {

@@ -393,6 +393,12 @@ async fn a_refused_tag_is_logged_and_an_allowed_list_is_not() -> Result<()> {
     node.tool(0, "rabbitmqctl add_user app secret")?;
     node.tool(0, "rabbitmqctl set_user_tags app management")?;
     node.tool(0, "rabbitmqctl set_permissions app ^own ^own ^own")?;
+    node.tool(0, "rabbitmqctl add_user watcher secret")?;
+    node.tool(0, "rabbitmqctl set_user_tags watcher monitoring")?;
+    assert_eq!(
+        status(web, "GET /api/exchanges", "watcher:secret", "").await?,
+        200
+    );
     for (request, expected) in [
         ("GET /api/exchanges", 200),
         ("GET /api/connections/username/app", 200),
@@ -413,6 +419,7 @@ async fn a_refused_tag_is_logged_and_an_allowed_list_is_not() -> Result<()> {
     };
     wait_until("the refusal's line", PATIENCE, is_logged).await?;
     assert!(!node.log()?.contains("amq.default"), "{}", node.log()?);
+    assert!(!node.log()?.contains("has no permissions"), "{}", node.log()?);
     Ok(())
 }
 
