@@ -97,7 +97,11 @@ pub(super) async fn visit(call: &Call, mut each: impl FnMut(ExchangeView)) -> Re
         // Its shown name is empty, so it comes first.
         let default = exchange_name(&vhost, "")?;
         let found = match call.broker.may_inspect_exchange(&default) {
-            true => Some(call.broker.exchange(&default).await?.1),
+            true => match call.broker.exchange(&default).await {
+                // The vhost has been deleted since it was listed.
+                Err(error) if error.reason() == Reason::ExchangeNotFound => continue,
+                found => Some(found?.1),
+            },
             false => None,
         };
         found
