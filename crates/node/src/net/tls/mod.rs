@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use quorate_tls::rustls::pki_types::CertificateDer;
 use quorate_tls::rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use quorate_tls::rustls::sign::CertifiedKey;
 use quorate_tls::rustls::{RootCertStore, ServerConfig};
@@ -26,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::files::{Files, NodePaths, Paths};
+use self::restrictions::ChainLimit;
 pub use self::restrictions::Restrictions;
 pub use self::secrets::ClusterSecrets;
 pub(crate) use self::secrets::Overlap;
@@ -146,7 +146,7 @@ struct Shared {
 struct Loaded {
     node_roots: Arc<RootCertStore>,
     client_cas: RootCertStore,
-    client_bundle: Vec<CertificateDer<'static>>,
+    chain_limit: Option<ChainLimit>,
     connector: Connector,
     peer: Arc<ServerConfig>,
     client: Arc<ServerConfig>,
@@ -295,8 +295,8 @@ impl Tls {
             checks::is_peer(chain, &loaded.node_roots, &loaded.client_cas)
                 .map_err(|why| format!("it has no node certificate: {why}"))?;
         }
-        if let Usage::Listener { restrictions, .. } = &self.0.settings.usage {
-            restrictions.check_chain(chain, &loaded.client_bundle)?;
+        if let Some(limit) = &loaded.chain_limit {
+            limit.check(chain)?;
         }
         let logs_in = !matches!(self.0.settings.usage, Usage::Listener { logs_in: false, .. });
         let name = chain.first().filter(|_| logs_in).and_then(x509::common_name);
@@ -368,7 +368,10 @@ impl Loaded {
                 &node.node_roots,
                 &node.client_roots,
             ),
-            client_bundle: node.client_bundle.clone(),
+            chain_limit: match &settings.usage {
+                Usage::Listener { restrictions, .. } => restrictions.chain_limit(&node.client_bundle),
+                Usage::Node(_) => None,
+            },
             expiries: all.flat_map(|credentials| credentials.expiries.clone()).collect(),
         }
     }

@@ -7,6 +7,7 @@ use quorate_tls::rustls::RootCertStore;
 use quorate_tls::rustls::crypto::CryptoProvider;
 use quorate_tls::rustls::pki_types::{CertificateDer, UnixTime};
 use quorate_tls::rustls::server::WebPkiClientVerifier;
+use quorate_tls::rustls::server::danger::ClientCertVerifier;
 
 use super::x509;
 
@@ -28,29 +29,49 @@ impl Restrictions {
         Arc::new(provider)
     }
 
-    /// For a chain that the handshake has verified. A client may also send certificates that its path does not need.
-    pub(super) fn check_chain(
-        &self,
-        chain: &[CertificateDer<'_>],
-        bundle: &[CertificateDer<'static>],
-    ) -> Result<(), String> {
-        let Some(((leaf, others), max)) = chain.split_first().zip(self.intermediates_max) else {
-            return Ok(());
-        };
-        let mut by_depth: BTreeMap<usize, RootCertStore> = BTreeMap::new();
+    /// None if chains may have any length. `bundle` holds the certificates of the CA's file.
+    pub(super) fn chain_limit(&self, bundle: &[CertificateDer<'static>]) -> Option<ChainLimit> {
+        let intermediates_max = self.intermediates_max?;
+        let mut by_depth: BTreeMap<usize, Vec<CertificateDer<'static>>> = BTreeMap::new();
         for trusted in bundle {
             let path = std::iter::successors(Some(trusted), |certificate| x509::issuer(certificate, bundle));
-            let roots = by_depth
-                .entry(path.skip(1).take(bundle.len()).count())
-                .or_insert_with(RootCertStore::empty);
-            roots.add(trusted.clone()).map_err(|error| error.to_string())?;
+            let depth = path.skip(1).take(bundle.len()).count();
+            by_depth.entry(depth).or_default().push(trusted.clone());
         }
-        if by_depth.keys().all(|depth| depth + others.len() <= max) {
+        let verifiers = by_depth.into_iter().map(|(depth, trusted)| {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(trusted);
+            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), quorate_tls::provider());
+            (
+                depth,
+                verifier.build().expect("a file with an invalid CA is refused"),
+            )
+        });
+        Some(ChainLimit {
+            intermediates_max,
+            verifiers: verifiers.collect(),
+        })
+    }
+}
+
+/// [`Restrictions::intermediates_max`] for one CA's file.
+pub(super) struct ChainLimit {
+    intermediates_max: usize,
+    /// Each trusts the certificates that have this many issuers above them in the file.
+    verifiers: BTreeMap<usize, Arc<dyn ClientCertVerifier>>,
+}
+
+impl ChainLimit {
+    /// For a chain that the handshake has verified. A client may also send certificates that its path does not need.
+    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
+        let Some((leaf, others)) = chain.split_first() else {
+            return Ok(());
+        };
+        let max = self.intermediates_max;
+        if self.verifiers.keys().all(|depth| depth + others.len() <= max) {
             return Ok(());
         }
-        for (depth, roots) in by_depth.into_iter().take_while(|(depth, _)| *depth <= max) {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), quorate_tls::provider());
-            let verifier = verifier.build().map_err(|error| error.to_string())?;
+        for (depth, verifier) in self.verifiers.range(..=max) {
             let allowed = &others[..others.len().min(max - depth)];
             if verifier
                 .verify_client_cert(leaf, allowed, UnixTime::now())
