@@ -279,6 +279,30 @@ async fn a_certificate_does_not_stand_in_for_a_wrong_password() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_certificate_logs_in_over_grpc_and_amqp() -> Result<()> {
+    certificate_logs_in_after(async |anonymous| {
+        anonymous.delete_user("ann").await?;
+        anonymous.add_user("ann", None, Role::Admin).await?;
+        anonymous.set_auth_enabled(true).await?;
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_certificate_logs_in_an_imported_user_without_a_password() -> Result<()> {
+    certificate_logs_in_after(async |anonymous| {
+        // RabbitMQ stores this hash, of the empty password, for a user without one.
+        let hash = "AAAAAN8/YZgEqS/bQFcZLcQ910jqd4rcUrxJjOgFJMAUuBEZ";
+        let ann =
+            serde_json::json!({ "users": [{ "name": "ann", "password_hash": hash, "tags": "administrator" }] });
+        anonymous.import_definitions(ann.to_string(), false).await?;
+        Ok(())
+    })
+    .await
+}
+
+/// `change` removes the password of `ann`, and makes the cluster require logins.
+async fn certificate_logs_in_after(change: impl AsyncFnOnce(&Client) -> Result<()>) -> Result<()> {
     let files = Files::new()?;
     let cluster = AmqpCluster::of(files.cluster(1), 1).await?;
     let anonymous = cluster.nodes.client().await?;
@@ -292,11 +316,7 @@ async fn a_client_certificate_logs_in_over_grpc_and_amqp() -> Result<()> {
     .await;
     assert!(offered.contains("PLAIN") && !offered.contains("EXTERNAL"));
     logged(&cluster.nodes, 0, "EXTERNAL was not offered").await?;
-    // RabbitMQ stores this hash, of the empty password, for a user without one.
-    let hash = "AAAAAN8/YZgEqS/bQFcZLcQ910jqd4rcUrxJjOgFJMAUuBEZ";
-    let ann =
-        serde_json::json!({ "users": [{ "name": "ann", "password_hash": hash, "tags": "administrator" }] });
-    anonymous.import_definitions(ann.to_string(), false).await?;
+    change(&anonymous).await?;
     let run = |name: &str| {
         let [ca, cert, key] =
             ["ca.pem".to_owned(), format!("{name}.pem"), format!("{name}.key")].map(|file| files.path(&file));
