@@ -440,7 +440,7 @@ impl DeleteQueue {
     }
 }
 
-/// A program that does not look at `partial` must not take a queue for empty that lacks a partition.
+/// A queue that lacks the counts of a partition must not look empty to a program that ignores `partial`.
 fn counted(queue: QueueInfo) -> Result<QueueInfo> {
     match queue.partial {
         Some(Partial { age: None }) => Err(Error::no_leader(format!(
