@@ -95,6 +95,9 @@ impl MachineVersion {
     pub const V6: Self = Self(6);
     /// Release 0.7.0.
     pub const V7: Self = Self(7);
+    /// The version of the last release. Below it, a Raft group only replays its log, until its leader's first entry
+    /// upgrades it.
+    pub const FLOOR: Self = Self::V6;
     /// This program applies every version from 1 to this one.
     pub const NEWEST: Self = Self::V7;
 
