@@ -99,8 +99,8 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
     })
 }
 
-/// Whether a check has failed, rather than being none that this caller can make. An older release refuses the call, and so does any
-/// node for a user without the role `monitor`.
+/// Whether a check has failed, rather than being none that this caller can make. A node refuses the call of a user without the
+/// role `monitor`.
 fn is_failure(error: &Error) -> bool {
     !matches!(
         error.reason(),

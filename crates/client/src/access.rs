@@ -2,7 +2,7 @@
 //! vhost.
 //!
 //! While authentication is enabled, each call requires the `admin` role and is refused with `ACCESS_REFUSED`
-//! without it. At machine version 1, changes are refused with `UPGRADE_PENDING`.
+//! without it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Identity providers, whose tokens log in. These calls need the role `admin`, and machine version 5.
+//! Identity providers, whose tokens log in. These calls need the role `admin`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -208,7 +208,7 @@ impl MoveBuilder {
         self
     }
 
-    /// Sets the longest pause. A move with a longer estimate is refused, and from machine version 5 on one that lasts longer is
+    /// Sets the longest pause. A move with a longer estimate is refused, and one that lasts longer is
     /// undone. Default: 10 s.
     pub fn max_pause(mut self, pause: Duration) -> Self {
         self.request.max_pause_ms = Some(millis(pause));

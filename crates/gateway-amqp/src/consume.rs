@@ -11,7 +11,7 @@ use quorate_node::activity::Count;
 use quorate_node::connection::{ChannelConsumer, Connection as Handle};
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
-use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, QueueName, Settings, Settlement};
+use quorate_node::types::{ConsumerId, Leased, QueueName, Settings, Settlement, UNLIMITED_CREDIT};
 use quorate_rabbitmq::arguments;
 use quorate_rabbitmq::requeue::Requeue;
 use quorate_rabbitmq::streams;
@@ -507,7 +507,7 @@ impl Connection {
             return Ok(());
         };
         let wanted = self.credit_beyond_held(channel)?;
-        if wanted.abs_diff(credit) >= CREDIT_AHEAD / 2 || credit < wanted && wanted == CREDIT_MAX {
+        if wanted.abs_diff(credit) >= CREDIT_AHEAD / 2 || credit < wanted && wanted == UNLIMITED_CREDIT {
             self.handle.set_credit(id, wanted);
             self.consumers
                 .entry(id)
@@ -518,13 +518,8 @@ impl Connection {
 
     /// The credit of a consumer without a prefetch.
     fn credit_beyond_held(&mut self, channel: u16) -> Result<u32> {
-        Ok(
-            match count(self.channel(channel)?.held() as u64).saturating_add(CREDIT_AHEAD) {
-                // Every machine version allows it, so the state need not be read.
-                credit @ ..=CREDIT_MAX => credit,
-                credit => credit.min(self.handle.credit_max()),
-            },
-        )
+        let held = count(self.channel(channel)?.held() as u64);
+        Ok(held.saturating_add(CREDIT_AHEAD).min(UNLIMITED_CREDIT))
     }
 
     fn deliver_to(&mut self, consumer: ConsumerId, leased: &Leased, content: Content) -> Result<()> {

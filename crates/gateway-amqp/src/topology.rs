@@ -220,10 +220,7 @@ impl Scope {
             (Err(invalid), _) => return Err(invalid.into()),
             (Ok(Some(_)), Command::Bind(binding)) => {
                 let kind = kind.unwrap_or(ExchangeKind::Direct);
-                let bind = match self.handle.machine_version() >= MachineVersion::V6 {
-                    true => declared::bind_with_types(binding, kind, table),
-                    false => declared::bind(binding, kind, table),
-                };
+                let bind = declared::bind_with_types(binding, kind, table);
                 self.handle.execute(bind).await?;
             }
             (Ok(_), command) => drop(self.handle.execute(command).await?),

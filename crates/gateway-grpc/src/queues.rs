@@ -15,7 +15,7 @@ pub(crate) async fn declare_queue(
 ) -> Answer<v1::DeclareQueueResponse> {
     let id = convert::request_id(request.request_id)?;
     let name = convert::queue_name(&vhost, &request.name)?;
-    let settings = patch_of(&broker, (&vhost, &name), request.settings).await?;
+    let settings = convert::settings_patch(&vhost, request.settings)?;
     let (position, created) = broker.declare_queue(id, name, settings).await?;
     Ok(v1::DeclareQueueResponse {
         commit: Some(convert::commit(position, broker.wall_offset())),
@@ -30,41 +30,11 @@ pub(crate) async fn update_queue(
 ) -> Answer<v1::UpdateQueueResponse> {
     let id = convert::request_id(request.request_id)?;
     let name = convert::queue_name(&vhost, &request.name)?;
-    let settings = patch_of(&broker, (&vhost, &name), request.settings).await?;
+    let settings = convert::settings_patch(&vhost, request.settings)?;
     let (position, ()) = broker.update_queue(id, name, settings).await?;
     Ok(v1::UpdateQueueResponse {
         commit: Some(convert::commit(position, broker.wall_offset())),
     })
-}
-
-/// A client may send back all the settings that it was shown. Those of a machine version that is not in force yet are left out
-/// where they change nothing.
-async fn patch_of(
-    broker: &Broker,
-    (vhost, name): (&VhostName, &QueueName),
-    settings: Option<v1::QueueSettings>,
-) -> Answer<SettingsPatch> {
-    let mut patch = convert::settings_patch(vhost, settings)?;
-    if broker.status().machine_version < MachineVersion::V6 {
-        patch.dedup_mode.take_if(|mode| *mode == DedupMode::Drop);
-        patch.dedup_delay_max.take_if(|max| *max == Millis(0));
-    }
-    let has_new = patch.queue_type.is_some() || patch.max_age.is_some() || patch.sets_history();
-    if !has_new || broker.status().machine_version >= MachineVersion::V5 {
-        return Ok(patch);
-    }
-    patch.max_age.take_if(|it| *it == Millis(0));
-    patch.keep_acked.take_if(|it| *it == Millis(0));
-    patch.keep_bytes.take_if(|it| *it == 0);
-    if patch.queue_type.is_some() {
-        let present = match broker.queue(name).await {
-            Ok((_, queue)) => queue.settings.type_of_queue(),
-            Err(error) if error.reason() == Reason::QueueNotFound => Settings::default().type_of_queue(),
-            Err(error) => return Err(error),
-        };
-        patch.queue_type.take_if(|asked| *asked == present);
-    }
-    Ok(patch)
 }
 
 pub(crate) async fn describe_queue(

@@ -117,7 +117,7 @@ pub fn bind(binding: Binding, kind: ExchangeKind, table: &FieldTable) -> Command
     }
 }
 
-/// [`bind`] for machine version 6. If JSON loses a type, such as the width of an integer, a second line has the encoded table in base64.
+/// [`bind`] that keeps the types. If JSON loses a type, such as the width of an integer, a second line has the encoded table in base64.
 /// A client of AMQP 1.0 needs the types, because it compares them to find the binding that it removes.
 #[must_use]
 pub fn bind_with_types(binding: Binding, kind: ExchangeKind, table: &FieldTable) -> Command {

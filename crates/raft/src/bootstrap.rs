@@ -308,9 +308,6 @@ impl Bootstrap {
             .await
         {
             Ok(_) => Ok(()),
-            Err(status) if status.code() == Code::Unimplemented => Err(format!(
-                "its leader runs an older release; add this node with `quorate cluster add {here}`"
-            )),
             Err(status) => {
                 self.pool.disconnect(Some(leader.node_id), &leader.peer_address);
                 Err(status.message().to_owned())

@@ -12,7 +12,8 @@
 //!
 //! Close to a watermark a node keeps little log, because the log takes disk space and, in sled, memory.
 //!
-//! The same task raises the data directory's format once the machine version rules out a rollback.
+//! A group below the floor of machine versions writes no snapshot. Once it has reached the floor, this task also raises the
+//! data directory's format.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,7 +21,6 @@ use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
-use quorate_core::MachineVersion;
 use quorate_storage::{DiskUse, LogEngine};
 use tokio::time::Instant;
 
@@ -87,8 +87,11 @@ pub(crate) async fn run(cluster: Membership, config: Config) {
         if *shared.removed().borrow() {
             return;
         }
-        // No release that needs the older format can apply this version.
-        if !is_format_raised && shared.broker.read().machine_version() >= MachineVersion::V3 {
+        if shared.is_below_floor() {
+            continue;
+        }
+        // No release that needs an older format can apply the log any more.
+        if !is_format_raised {
             is_format_raised = true;
             let store = shared.store.clone();
             if let Ok(Err(error)) = blocking::run(&shared.store.log, move || store.raise_format()).await {
@@ -228,6 +231,9 @@ fn excess_bytes_max(shared: &Shared, config: &Config, written_at: Instant) -> u6
 
 /// Writes a snapshot that includes at least everything applied so far, and returns its index.
 pub(crate) async fn write(raft: &Raft, shared: &Shared) -> Result<u64, String> {
+    if shared.is_below_floor() {
+        return Err("this node has no data of the current release yet; wait until the cluster has a leader".to_owned());
+    }
     let wanted = shared.applied().map_or(0, |id| id.index);
     let mut metrics = raft.data_metrics();
     loop {

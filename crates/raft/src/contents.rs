@@ -337,7 +337,7 @@ mod tests {
             encode_record(&Entry {
                 log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, index),
                 payload: EntryPayload::Normal(Batch(batch::encode(
-                    quorate_core::MachineVersion::V1,
+                    quorate_core::MachineVersion::FLOOR,
                     Timestamp(1),
                     &[],
                     &contents,

@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_core::ids::NodeId;
-use quorate_core::{StateMachine, UnsupportedVersion};
+use quorate_core::{MachineVersion, StateMachine, UnsupportedVersion};
 use tokio::sync::watch;
 
 use crate::membership::Membership;
@@ -121,7 +121,10 @@ struct Comparison {
 impl Round {
     async fn of(cluster: &Membership, survey: &Survey) -> Result<Self, UnsupportedVersion> {
         for hello in survey.peers.iter().filter_map(|peer| peer.hello.as_ref()) {
-            versions::from_wire(hello.machine_version).supported()?;
+            let version = versions::from_wire(hello.machine_version);
+            if version > MachineVersion::NEWEST {
+                return Err(UnsupportedVersion(version));
+            }
         }
         let compared = survey.peers.iter().map(|peer| compare(cluster, peer));
         Ok(Self {

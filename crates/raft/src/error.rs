@@ -22,6 +22,14 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Open(#[from] quorate_storage::OpenError),
+    /// A running member, named here, does not support [the floor](MachineVersion::FLOOR) of machine versions.
+    #[error(
+        "node {0} is running, and does not support machine version {floor}; this node's data is unchanged. Either stop all \
+         nodes and start them with this release, or first upgrade all nodes to the release before it, without \
+         --machine-version-max",
+        floor = MachineVersion::FLOOR
+    )]
+    OlderMember(String),
     /// The recovery that was asked for does not fit the data directory or the running nodes. Nothing was changed.
     #[error("{0}")]
     RecoveryRefused(String),

@@ -193,8 +193,8 @@ impl Membership {
         self.lead()?;
         if self.requires_login && self.state.broker.read().login_rule() != LoginRule::Required {
             return refused(
-                "this node requires logins by its own setting, which other nodes enforce only from machine version 5 on; \
-                 finish the upgrade, or restart it with --require-login=false"
+                "this node requires logins by its own setting, and the cluster does not have that rule yet; try again, \
+                 or restart it with --require-login=false"
                     .to_owned(),
             );
         }

@@ -279,7 +279,7 @@ impl Node {
 
 fn entry(stamp: u64) -> Batch {
     Batch(batch::encode(
-        quorate_core::MachineVersion::V1,
+        quorate_core::MachineVersion::FLOOR,
         Timestamp(stamp),
         &[],
         &[],

@@ -152,8 +152,8 @@ impl Stopped {
             None if may_be_empty => Membership::default(),
             None if !is_root => {
                 return Err(StartError::RecoveryRefused(format!(
-                    "this node has received nothing of the shard; start a node that has it, and run `quorate placement \
-                     recover {}`, or recover the cluster from such a node; if there is none, add `--empty`",
+                    "this node has received nothing of shard {}; start a node that has it, and run `quorate cluster \
+                     recover`, or recover the cluster from such a node",
                     self.identity.shard
                 )));
             }
@@ -193,6 +193,7 @@ impl Stopped {
 
         self.check_clock()?;
         let last = replay(&mut self.machine).await?;
+        self.raise_to_floor(last).await?;
         let term = self.log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let log = NewLog {
             term: term.max(last.leader_id.term).max(survivors.term) + 1,
@@ -218,8 +219,7 @@ impl Stopped {
                 let fork = state.fork_at(*cluster, last.leader_id.term, last.index);
                 state.begin_with_fork(fork);
             }
-            let has_sites = is_root && state.machine_version() >= MachineVersion::V4;
-            let is_recorded = old.is_some_and(|old| has_sites || state.has_superseded(old));
+            let is_recorded = old.is_some_and(|old| is_root || state.has_superseded(old));
             if kept.is_empty() {
                 (Some(SiteChange::Recovered(old.map(superseded))), is_recorded)
             } else {
@@ -288,6 +288,7 @@ impl Stopped {
             .await
             .map_err(io::Error::from)?;
         imported?;
+        self.raise_to_floor(last).await?;
         let log = NewLog {
             term,
             index: self.index_after(last.index),
@@ -301,6 +302,27 @@ impl Stopped {
              `quorate cluster add`"
         );
         Ok(())
+    }
+
+    /// Upgrades the state of an older release, whose log ends at `last`, so that a snapshot of it can be written.
+    async fn raise_to_floor(&mut self, last: LogId) -> io::Result<()> {
+        if !self.state.is_below_floor() {
+            return Ok(());
+        }
+        let to = MachineVersion::FLOOR;
+        let next = LogId::new(last.leader_id, last.index + 1);
+        self.apply(next, vec![Command::Upgrade { to }]).await
+    }
+
+    /// Applies commands that are in no log. Only the snapshot of the recovery records their effect.
+    async fn apply(&mut self, id: LogId, commands: Vec<Command>) -> io::Result<()> {
+        let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
+        let batch = {
+            let state = self.state.broker.read();
+            batch::encode(state.machine_version(), state.now(), &requests, &[])
+        };
+        let entry = Entry::new(id, EntryPayload::Normal(Batch(batch)));
+        self.machine.apply(stream::iter([Ok((entry, None))])).await
     }
 
     fn index_after(&self, last: u64) -> u64 {
@@ -321,7 +343,7 @@ impl Stopped {
         } = log;
         let log_id = |index| LogId::new(LeaderId::new(term, self.identity.node_id), index);
         let mut state = std::mem::take(&mut *self.state.broker.write());
-        if let (1.., Ok(at)) = (state.index(), wall_time(&state)) {
+        if let (Timestamp(1..), Ok(at)) = (state.now(), wall_time(&state)) {
             tracing::warn!(
                 index = last,
                 "the last entry is of {at}; what was confirmed later is lost"
@@ -330,18 +352,9 @@ impl Stopped {
         if !mutant!("recovery-reuses-ids") {
             state.skip_fences(index);
         }
-        let mut entries = Vec::new();
-        if state.machine_version() >= MachineVersion::V4 {
-            let mut commands = vec![Command::ChangeShard(ShardChange::Recovered)];
-            if self.identity.shard == ShardId::ROOT {
-                commands.extend(sites.map(|change| Command::ChangeSites(Box::new(change))));
-            }
-            let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
-            let batch = batch::encode(state.machine_version(), state.now(), &requests, &[]);
-            entries.push(Ok((
-                Entry::new(log_id(index + 1), EntryPayload::Normal(Batch(batch))),
-                None,
-            )));
+        let mut commands = vec![Command::ChangeShard(ShardChange::Recovered)];
+        if self.identity.shard == ShardId::ROOT {
+            commands.extend(sites.map(|change| Command::ChangeSites(Box::new(change))));
         }
         let meta = SnapshotMeta {
             last_log_id: Some(log_id(index)),
@@ -349,7 +362,7 @@ impl Stopped {
         };
         self.state.set_removed(false);
         self.state.replace_unsaved(state, &meta);
-        self.machine.apply(stream::iter(entries)).await?;
+        self.apply(log_id(index + 1), commands).await?;
         let written = self.machine.get_snapshot_builder().await.build_snapshot().await?;
         // openraft purges the old log when it starts.
         tracing::info!(last = ?written.meta.last_log_id, "the log continues");

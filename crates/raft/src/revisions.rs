@@ -44,7 +44,7 @@ impl Revisions {
 
 impl Membership {
     /// [`wait_for_root`](Self::wait_for_root) for the definitions in these entries. A voter decodes them only if the `leaders`
-    /// revision is later than its own; release 0.4.0 and earlier send 0. A learner always does, because it delays no commit.
+    /// revision is later than its own. A learner always does, because it delays no commit.
     pub(crate) async fn wait_for_root_of(&self, entries: &[Entry], leaders: u64) -> Result<(), Status> {
         let may_be_ahead = |own| leaders > own || !self.state.is_voter(self.identity.node_id);
         if entries.is_empty()

@@ -90,11 +90,11 @@ impl Membership {
         }
     }
 
-    /// Of the root: asks these members. The error is a node whose release does not report its log.
-    pub(crate) async fn running_logs(&self, shard: ShardId, nodes: &[NodeId]) -> Result<RunningLogs, NodeId> {
-        let logs = self.ask_replicas(shard, nodes).await.into_iter().map(|answer| {
+    /// Of the root: asks these members.
+    pub(crate) async fn running_logs(&self, shard: ShardId, nodes: &[NodeId]) -> RunningLogs {
+        let logs = self.ask_replicas(shard, nodes).await.into_iter().filter_map(|answer| {
             let (hello, node) = (answer.hello, answer.node);
-            let log = hello.log.ok_or(node)?;
+            let log = hello.log?;
             let last = log.last.unwrap_or_default();
             let running = RunningLog {
                 end: LogEnd {
@@ -110,9 +110,9 @@ impl Membership {
                     .map(|it| it.ids.into_iter().collect())
                     .collect(),
             };
-            Ok((node, running))
+            Some((node, running))
         });
-        logs.collect::<Result<_, _>>().map(RunningLogs)
+        RunningLogs(logs.collect())
     }
 }
 

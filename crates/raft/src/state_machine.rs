@@ -17,7 +17,7 @@ use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
-use quorate_core::Applied;
+use quorate_core::{Applied, MachineVersion};
 use quorate_core::batch;
 use quorate_core::command::Request;
 use quorate_core::effect::Effect;
@@ -224,6 +224,11 @@ impl MachineAdapter {
 }
 
 impl Shared {
+    /// Whether the group only replays its log. It then writes no snapshot.
+    pub(crate) fn is_below_floor(&self) -> bool {
+        self.broker.read().machine_version() < MachineVersion::FLOOR
+    }
+
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.position.lock().applied
     }

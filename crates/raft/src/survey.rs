@@ -1,6 +1,5 @@
 //! Asks every other member for its addresses, machine versions, state hash, alarm and clocks.
-//!
-//! The request is `Hello`, which every release supports. Fields that a node's release does not have are zero.
+//! The request is `Hello`.
 
 use std::collections::BTreeSet;
 
@@ -29,8 +28,16 @@ pub(crate) struct Peer {
     pub(crate) member: Member,
     /// None if it did not answer, or another node did at its address.
     pub(crate) hello: Option<wire::HelloResponse>,
-    /// Its wall clock, if its release reports that.
+    /// Its wall clock.
     wall: Option<RunningTime>,
+}
+
+impl Survey {
+    /// Whether a majority of the voters has answered. This node has.
+    pub(crate) fn has_majority(&self) -> bool {
+        let is_silent_voter = |peer: &&Peer| peer.hello.is_none() && self.voters.contains(&peer.id);
+        self.peers.iter().filter(is_silent_voter).count() * 2 < self.voters.len()
+    }
 }
 
 impl Peer {

@@ -150,7 +150,6 @@ mod tests {
         assert_eq!(estimate.wall_for_outage(), Timestamp(41_000));
         clock.set_offset_ms(10_000);
         assert_eq!(estimate.wall_for_outage(), Timestamp(51_000));
-        // Before machine version 4, every leadership begins at the wall clock.
         estimate.correct(Timestamp(51_000), Duration::ZERO);
         assert_eq!(estimate.wall_for_outage(), Timestamp(61_000));
     }

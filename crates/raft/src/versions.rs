@@ -2,6 +2,9 @@
 //!
 //! Two leader operations could break that: raising the version and adding a node. Each locks
 //! [`Versions::required`] from its check until its result is visible to the other.
+//!
+//! This program serves no version below [the floor](MachineVersion::FLOOR). A Raft group that is below it only replays its
+//! log, until a leader upgrades it. A majority is enough for that, or one lost node would keep old data closed for good.
 
 use std::ops::RangeInclusive;
 
@@ -10,7 +13,7 @@ use quorate_core::ids::ShardId;
 use quorate_proto::internal as wire;
 use tokio::sync::{Mutex, MutexGuard};
 
-use crate::error::{MembershipError, UpgradeBlocked};
+use crate::error::{MembershipError, StartError, UpgradeBlocked};
 use crate::membership::Membership;
 use crate::reads;
 use crate::transition::Transition;
@@ -26,14 +29,14 @@ impl Versions {
     pub(crate) fn new(own_max: MachineVersion) -> Self {
         Self {
             own_max,
-            required: Mutex::default(),
+            required: Mutex::new(MachineVersion::FLOOR),
         }
     }
 }
 
-/// A version on the wire. A node that names none has version 1.
+/// A version on the wire.
 pub(crate) fn from_wire(version: u32) -> MachineVersion {
-    MachineVersion(u8::try_from(version).unwrap_or(u8::MAX)).max(MachineVersion::V1)
+    MachineVersion(u8::try_from(version).unwrap_or(u8::MAX))
 }
 
 fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
@@ -42,15 +45,16 @@ fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
 
 impl Membership {
     /// The newest version that this node agrees to for its group. A shard's never passes the root's, because until that is
-    /// raised any node may be rolled back, or be given a replica.
+    /// raised any node may be rolled back, or be given a replica. The floor is the exception.
     pub(crate) fn version_max(&self) -> MachineVersion {
         match self.identity.shard {
             ShardId::ROOT => self.versions.own_max,
-            _ => self.versions.own_max.min(self.groups.root_version()),
+            _ => (self.groups.root_version()).clamp(MachineVersion::FLOOR, self.versions.own_max),
         }
     }
 
     /// Succeeds if every member says now that it supports `version`. A member that is silent may have been rolled back.
+    /// For the floor, a minority of the voters may be silent, and any learner.
     pub(crate) async fn allow_upgrade(&self, version: MachineVersion) -> Result<(), UpgradeBlocked> {
         let mut required = self.versions.required.lock().await;
         let too_old = |label: &str, max| format!("node {label} supports versions up to {max}");
@@ -64,10 +68,13 @@ impl Membership {
         } else if self.version_max() < version {
             reasons.push(format!("the root has version {}", self.version_max()));
         }
-        for peer in self.survey().await.peers {
+        let survey = self.survey().await;
+        let may_be_silent = version == MachineVersion::FLOOR && survey.has_majority();
+        for peer in survey.peers {
             match peer.hello.as_ref().map(supported) {
                 Some(range) if range.contains(&version) => {}
                 Some(range) => reasons.push(too_old(&peer.label(), *range.end())),
+                None if may_be_silent => {}
                 None => reasons.push(format!("node {} does not answer", peer.label())),
             }
             let hold = peer.hello.as_ref().map(|hello| hello.transition_hold.clone());
@@ -84,6 +91,19 @@ impl Membership {
         }
         *required = version.max(*required);
         Ok(())
+    }
+
+    /// Refuses to start beside a running member that cannot reach the floor. This node would serve no client meanwhile.
+    pub(crate) async fn check_members_reach_floor(&self) -> Result<(), StartError> {
+        if !self.state.is_below_floor() {
+            return Ok(());
+        }
+        let is_older = |hello: &wire::HelloResponse| *supported(hello).end() < MachineVersion::FLOOR;
+        let peers = self.survey().await.peers;
+        match peers.iter().find(|peer| peer.hello.as_ref().is_some_and(is_older)) {
+            Some(peer) => Err(StartError::OlderMember(peer.label())),
+            None => Ok(()),
+        }
     }
 
     pub(crate) async fn has_older_member(&self) -> bool {

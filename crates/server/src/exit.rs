@@ -154,7 +154,7 @@ pub(crate) fn report_as_json(result: Result<(), Fatal>) -> ExitCode {
 /// Converts a startup error to a fatal error with its exit code.
 pub(crate) fn not_started(error: &StartError) -> Fatal {
     let exit = match error {
-        StartError::Config(_) | StartError::RecoveryRefused(_) => Exit::Usage,
+        StartError::Config(_) | StartError::OlderMember(_) | StartError::RecoveryRefused(_) => Exit::Usage,
         StartError::Recovery(_) | StartError::DiskFull(_) => Exit::Storage,
         StartError::Listen { .. } => Exit::Address,
         StartError::Open(problem) if has_io_error(problem) => Exit::Storage,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_node::access::check_user_name;
 use quorate_node::broker::{IssuerRequest, SetupStep};
 use quorate_node::types::{
-    DEFAULT_QUEUE_TYPE, GUEST, IssuerName, LoginRule, MachineVersion, Permissions, Role, Secret, UserName,
+    DEFAULT_QUEUE_TYPE, GUEST, IssuerName, LoginRule, Permissions, Role, Secret, UserName,
     VhostName,
 };
 use quorate_node::{Broker, BrokerError, Reason};
@@ -126,13 +126,6 @@ async fn set_default_queue_type(config: &Config, operator: &Broker) -> Result<()
     if config.default_queue_type.is_none() && !marker.exists() {
         return Ok(());
     }
-    // The start would wait for ever for a version that this node holds back.
-    if config.default_queue_type.is_some() && config.node.machine_version_max < MachineVersion::V5 {
-        tracing::warn!(
-            "not honoured: default_queue_type needs machine version 5; remove --machine-version-max"
-        );
-        return Ok(());
-    }
     marker::store(marker.clone(), String::new()).await?;
     let json = config.default_queue_type.map(|it| format!("\"{}\"", it.name()));
     let set = retry(|| operator.set_parameter(None, DEFAULT_QUEUE_TYPE.to_owned(), json.clone()));
@@ -151,11 +144,6 @@ async fn set_issuer(config: &Config, operator: &Broker) -> Result<(), Fatal> {
     let change =
         |request: IssuerRequest| retry(move || operator.change_issuer(None, name.clone(), request.clone()));
     match &config.issuer {
-        // The start would wait for ever for a version that this node holds back.
-        Some(_) if config.node.machine_version_max < MachineVersion::V5 => {
-            let problem = "needs machine version 5; remove --machine-version-max";
-            return Err(invalid("auth_oauth2", problem));
-        }
         Some(settings) => {
             marker::store(marker, String::new()).await?;
             let set = change(IssuerRequest::Configure(settings.clone())).await;
@@ -185,15 +173,13 @@ async fn replicate_login_rule(config: &Config, operator: &Broker) {
         }
         None => return,
     };
-    if config.node.machine_version_max >= MachineVersion::V5 {
-        let operator = operator.clone();
-        let replicated = tokio::spawn(async move {
-            while Box::pin(operator.set_login_rule(rule)).await.is_err() {
-                tokio::time::sleep(REPLICATE_AGAIN_AFTER).await;
-            }
-        });
-        wait_if(true, replicated).await;
-    }
+    let operator = operator.clone();
+    let replicated = tokio::spawn(async move {
+        while Box::pin(operator.set_login_rule(rule)).await.is_err() {
+            tokio::time::sleep(REPLICATE_AGAIN_AFTER).await;
+        }
+    });
+    wait_if(true, replicated).await;
 }
 
 /// Adds an input to the cluster's record, as soon as there is a leader. With `is_newest`, also one that the record has.
@@ -201,12 +187,6 @@ pub(crate) fn record(operator: &Broker, step: SetupStep, input: String, is_newes
     let operator = operator.clone();
     tokio::spawn(async move {
         operator.caught_up_once().await;
-        // Global parameters need that version.
-        while operator.machine_version() < MachineVersion::V3 {
-            operator
-                .wait_for_version(MachineVersion::V3, REPLICATED_WITHIN)
-                .await;
-        }
         while (is_newest || !operator.setup_record(step).contains(&input))
             && Box::pin(operator.record_setup(step, &input)).await.is_err()
         {

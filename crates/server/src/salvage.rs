@@ -273,7 +273,7 @@ impl Salvage<'_> {
                     .cluster
                     .salvage(request(group, part, fork, previous).await?)
                     .await?;
-                self.count(answer, part.len() as u64);
+                self.count(answer);
                 previous = Some(previous.map_or(fork, |it| it.later(fork)));
             }
             self.counts.source += part.len() as u64;
@@ -294,16 +294,13 @@ impl Salvage<'_> {
         }
     }
 
-    fn count(&mut self, answer: SalvageResponse, sent: u64) {
+    fn count(&mut self, answer: SalvageResponse) {
         let counts = &mut self.counts;
-        counts.accepted += answer.accepted.unwrap_or(sent);
+        counts.accepted += answer.accepted();
         counts.skip(
             answer.duplicates,
             "skipped: the cluster got the same dedup id within its window",
         );
-        if answer.accepted.is_none() && sent > 0 {
-            counts.lack_count("the leader runs release 0.5.0, which does not count the messages that it drops as duplicates");
-        }
     }
 }
 

@@ -8,7 +8,7 @@ use crate::files;
 
 /// A directory gets this suffix before it is deleted, so that a crash leaves no store that is only partly there.
 const DELETED: &str = ".deleted";
-/// The file that holds the ids of a replica's shard and of its node, as two decimal numbers. Release 0.3.0 neither writes nor reads it.
+/// The file that holds the ids of a replica's shard and of its node, as two decimal numbers. A directory of release 0.3.0 lacks it.
 const LABEL: &str = "SHARD";
 
 /// Lists, labels and deletes the directories, which blocks on the disk.

@@ -191,7 +191,7 @@ impl Builder {
 }
 
 /// Waits until a new cluster has the newest machine version that all its nodes support. If one of them answers its first
-/// leader late, the cluster is ready with version 1, and raises the version step by step.
+/// leader late, the cluster is ready with the floor, and raises the version later.
 async fn wait_for_machine_version(cluster: &Cluster) -> Result<()> {
     let is_raised = async || {
         let (mut in_force, mut supported) = (u32::MAX, u32::MAX);

@@ -209,7 +209,7 @@ pub const MUTANTS: &[Mutant] = &[
     },
     Mutant {
         name: "transaction-in-parts",
-        does: "commits a connection's transaction of more than two messages or acks in several commands",
+        does: "commits the messages and the acks of a connection's transaction in two commands",
         breaks: &["I50", "I51"],
         hunts: &[MIXED],
     },

@@ -8,7 +8,7 @@ use fe2o3_amqp_types::performatives::{ChannelMax, MaxFrameSize, Open};
 use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslInit, SaslMechanisms, SaslOutcome, SaslResponse};
 use quorate_node::access::{Credentials, LOGIN_BYTES_MAX, audit_oversized_login};
 use quorate_node::connection::{Connection as Handle, Handshake};
-use quorate_node::types::{MachineVersion, Secret};
+use quorate_node::types::Secret;
 use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::amqp1::{text, to_table};
 use quorate_rabbitmq::table::json_object;
@@ -19,7 +19,6 @@ use serde_amqp::primitives::{Array, Symbol};
 
 use super::error::{INVALID_FIELD, UNAUTHORIZED_ACCESS, violation};
 use super::frame::{self, Layer};
-use crate::connection::check;
 use crate::error::{Code, Fault, Result};
 use crate::handshake::{authenticate, connect, plain};
 use crate::sasl::{Mechanism, Sasl};
@@ -219,7 +218,6 @@ async fn accept(wire: &mut Wire, broker: &Broker, mechanism: String, heartbeat: 
         .as_deref()
         .and_then(|name| name.strip_prefix("vhost:"));
     let handle = connect(wire, broker, vhost.unwrap_or_default(), Some(name), handshake).await?;
-    wire.during(check(&handle, check_version)).await??;
     wire.frame_max = FRAME_MAX as usize;
     start_heartbeats(wire, heartbeat, idle_timeout);
     Ok(Opened {
@@ -227,15 +225,6 @@ async fn accept(wire: &mut Wire, broker: &Broker, mechanism: String, heartbeat: 
         frame_max: frame_max as usize,
         channel_max,
     })
-}
-
-fn check_version(handle: &Handle) -> Result<()> {
-    match handle.machine_version() {
-        version if version >= MachineVersion::V6 => Ok(()),
-        version => Err(Code::NotAllowed.because(format_args!(
-            "AMQP 1.0 needs machine version 6, and the cluster has {version}; finish the upgrade of all nodes"
-        ))),
-    }
 }
 
 /// As in 0-9-1, a client may be silent for two heartbeat intervals. A zero `heartbeat` lets it be silent for ever.

@@ -157,7 +157,7 @@ async fn described(call: &Call) -> Result<Vec<Value>> {
             match cluster.resources_of(&address).await {
                 Ok(resources) => node = merged(node, running(&details, &resources)),
                 Err(refused @ quorate_client::Error::Refused(_)) => return Err(refused.into()),
-                // It has just stopped, or runs an older release.
+                // It has just stopped.
                 Err(_) => {}
             }
         }

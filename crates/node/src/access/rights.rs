@@ -147,26 +147,19 @@ impl Login {
         }
     }
 
-    /// A queue, and the delay queue of an exchange, counts for the quota of the user who declares it. A declare leaves out what the machine version in force
-    /// cannot store.
+    /// A queue, and the delay queue of an exchange, counts for the quota of the user who declares it.
     pub(crate) fn complete_declare(&self, mut command: Command) -> Command {
         let user = || self.user().filter(|user| self.access.is_owner(user)).cloned();
         match &mut command {
             Command::DeclareQueue { settings, .. } => settings.declared_by = user().map(Some),
             Command::DeclareExchange { settings, .. }
-                if quorate_core::command::names_delayed_type(settings.declared_arguments.as_deref())
-                    && self.root().machine_version() >= quorate_core::MachineVersion::V4 =>
+                if quorate_core::command::names_delayed_type(settings.declared_arguments.as_deref()) =>
             {
                 settings.declared_by = user();
             }
             _ => {}
         }
-        match command {
-            Command::DeclareQueue { .. }
-            | Command::DeclareExchange { .. }
-            | Command::BindAsDeclared { .. } => command.under(self.root().machine_version()),
-            other => other,
-        }
+        command
     }
 
     pub(crate) fn rights(&self) -> Result<Rights<'_>, BrokerError> {

@@ -11,7 +11,7 @@ use quorate_core::ids::{ExchangeName, Millis, RequestId, ShardId, TokenName, Use
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::{Quota, QuotaOwner};
 use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
-use quorate_core::{MachineVersion, Partial, StateMachine};
+use quorate_core::{Partial, StateMachine};
 
 use super::{Broker, SetupStep};
 use crate::access::{Identity, check_permissions, check_topic_permissions, check_user_name, new_api_token};
@@ -76,8 +76,7 @@ impl Broker {
         self.audited(&change, delete).await
     }
 
-    /// Checks that the vhost exists and that the caller may use it. A gateway calls this before it proposes a
-    /// name in a vhost other than `/`, which a node at machine version 1 could not decode.
+    /// Checks that the vhost exists and that the caller may use it.
     ///
     /// Success is decided on local state and needs no leader. A refusal is confirmed by a consistent read.
     pub async fn check_vhost(&self, vhost: &VhostName) -> Result<(), BrokerError> {
@@ -143,13 +142,6 @@ impl Broker {
                 "it is reserved for the nodes; choose another".to_owned(),
             ));
         }
-        // An earlier version would store it, and ignore it.
-        if name == DEFAULT_QUEUE_TYPE && json.is_some() && self.root().machine_version() < MachineVersion::V5
-        {
-            return Err(BrokerError::UpgradePending(format!(
-                "{name} needs machine version 5"
-            )));
-        }
         self.change_access(id, AccessChange::SetParameter { name, json })
             .await
     }
@@ -210,7 +202,7 @@ impl Broker {
     ///
     /// The hash is from [`password_hash`](Self::password_hash) or
     /// [`imported_password_hash`](crate::access::imported_password_hash). None keeps the password, and an empty hash
-    /// removes it. Before machine version 3, only the role is kept of the tags.
+    /// removes it.
     pub async fn put_user(
         &self,
         name: UserName,
@@ -222,14 +214,6 @@ impl Broker {
         let loses_password = password_hash.as_ref().is_some_and(|hash| hash.0.is_empty());
         if loses_password || Role::of_tags(&tags) != Role::Admin {
             self.check_other_administrator(&name)?;
-        }
-        if self.root().machine_version() < MachineVersion::V3 {
-            let exists = self
-                .root()
-                .consensus
-                .with_state(|state| state.users().contains_key(&name));
-            let change = put_user(name, exists, password_hash, Role::of_tags(&tags));
-            return Ok((self.change_access(None, change).await?.0, !exists));
         }
         let change = AccessChange::PutUser {
             name,
@@ -472,7 +456,6 @@ impl Broker {
             .consensus
             .with_state(|state| state.users().contains_key(&name));
         let change = put_user(name, exists, password_hash, role);
-        self.root().check_version()?;
         let text = format!("{change}, by --reset-admin");
         let done = self
             .requester

@@ -19,8 +19,8 @@ impl Broker {
         self.groups().counter()
     }
 
-    /// The sums over the nodes that answer. None if one of them runs a release that does not count, or if the totals are asked
-    /// for without the role `monitor`. Show a caller only the rows of the queues and exchanges that it has read.
+    /// The sums over the nodes that answer. None if an answer is malformed, or if the totals are asked for without the
+    /// role `monitor`. Show a caller only the rows of the queues and exchanges that it has read.
     #[inline(never)]
     pub fn counts_of_cluster(&self, rows: Rows) -> BoxFuture<'_, Option<Counts>> {
         Box::pin(async move {
@@ -31,12 +31,8 @@ impl Broker {
             let answers = self.groups().ask_other_nodes(wire::encode(&rows), call).await;
             let mut counts = self.groups().activity().read(&rows);
             // Discarded: these are the sums over the nodes that answer.
-            for answer in answers.into_iter().flatten() {
-                match answer {
-                    Ok(payload) => counts.add(wire::decode(&payload).ok()?),
-                    Err(status) if status.code() == tonic::Code::Unimplemented => return None,
-                    Err(_) => {}
-                }
+            for payload in answers.into_iter().flatten().flatten() {
+                counts.add(wire::decode(&payload).ok()?);
             }
             Some(counts)
         })

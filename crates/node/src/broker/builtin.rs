@@ -167,7 +167,6 @@ impl Broker {
                 return Ok(());
             }
             self.root().catch_up().await?;
-            self.root().check_version()?;
             let declares = missing.into_iter().map(async |name| {
                 let kind = standard_kind(&name).expect("only standard exchanges are missing");
                 let settings = standard_settings(name.as_str());

@@ -22,6 +22,7 @@ use crate::requests::Requester;
 use crate::services::registry::{ChannelStatus, ConnectionInfo, Registration};
 use crate::services::relay::{RelayedClient, is_relayed};
 use crate::services::session::Session;
+use crate::shard::BELOW_FLOOR;
 
 impl Broker {
     /// Checks that the caller may open a connection to the vhost.
@@ -112,9 +113,11 @@ impl Broker {
     ) -> Result<(Self, Requester, Registration), BrokerError> {
         self.requester.member().check_open()?;
         self.requester.login().confirm().await?;
-        if self.root().check_version().is_err() {
+        if self.root().is_below_floor() {
             self.root().catch_up().await?;
-            self.root().check_version()?;
+            if self.root().is_below_floor() {
+                return Err(BrokerError::UpgradePending(format!("this node {BELOW_FLOOR}")));
+            }
         }
         self.check_vhost(&vhost).await?;
         self.check_connection(&vhost)?;

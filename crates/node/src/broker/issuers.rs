@@ -91,7 +91,7 @@ pub struct ProviderLogin {
 }
 
 impl Broker {
-    /// Adds, changes or removes an issuer or one of its mappings. It needs machine version 5.
+    /// Adds, changes or removes an issuer or one of its mappings.
     pub async fn change_issuer(
         &self,
         id: Option<RequestId>,

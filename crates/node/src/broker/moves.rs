@@ -24,7 +24,7 @@ pub struct MoveOptions {
     pub selection: Selection,
     /// A placement, or `root`.
     pub to: PlacementName,
-    /// A move with a longer estimated pause is refused, and from machine version 5 on one that lasts longer is undone.
+    /// A move with a longer estimated pause is refused, and one that lasts longer is undone.
     pub pause_max: Millis,
     /// Only describe the move. That is not refused for its pause.
     pub is_dry_run: bool,
@@ -42,11 +42,6 @@ impl Broker {
             .requester
             .look(false, |state, rights| {
                 rights.role(Role::Admin)?;
-                if state.machine_version() < MachineVersion::V4 {
-                    return Err(BrokerError::UpgradePending(
-                        "a move needs machine version 4".to_owned(),
-                    ));
-                }
                 Ok(state.plan_move(&vhost, &selection, &to)?)
             })
             .await?;
@@ -116,10 +111,7 @@ impl Broker {
             to,
             messages,
         };
-        let begin = match self.root().machine_version() >= MachineVersion::V5 {
-            true => MoveStep::BeginWithin(request, options.pause_max),
-            false => MoveStep::Begin(request),
-        };
+        let begin = MoveStep::BeginWithin(request, options.pause_max);
         let (position, _) = self
             .requester
             .change_placement(None, PlacementChange::Move(begin))

@@ -41,9 +41,7 @@ impl Broker {
             self.services
                 .placements
                 .place(&name, partitions, replicas.unwrap_or(REPLICAS_DEFAULT).into());
-        // Before machine version 4, every placement has the default.
-        let can_differ = self.root().machine_version() >= MachineVersion::V4;
-        let create = match replicas.filter(|count| can_differ || *count != REPLICAS_DEFAULT) {
+        let create = match replicas {
             Some(replicas) => PlacementChange::CreateReplicated {
                 name: name.clone(),
                 partitions,

@@ -179,8 +179,7 @@ impl Broker {
         let mut queues: BTreeSet<QueueName> = with_headers.cloned().collect();
         if !queues.is_empty() {
             self.root().consensus.with_state(|state| {
-                let keeps_headers =
-                    state.machine_version() < MachineVersion::V4 || state.routes_by_header("");
+                let keeps_headers = state.routes_by_header("");
                 queues.retain(|name| {
                     let settings = state.settings(name);
                     // A follower may not have applied its declare yet.

@@ -45,7 +45,6 @@ impl Broker {
             .requester
             .look(false, |state, rights| {
                 rights.role(Role::Admin)?;
-                check_version(state)?;
                 Ok(forks_of(state))
             })
             .await?;
@@ -71,7 +70,6 @@ impl Broker {
             .requester
             .look(false, |state, rights| {
                 rights.role(Role::Admin)?;
-                check_version(state)?;
                 let destinations = BTreeSet::from_iter(messages.iter().map(|it| &it.destination));
                 for destination in &destinations {
                     match destination {
@@ -263,7 +261,7 @@ fn publishes_of(groups: &RaftGroups, messages: Vec<SalvagedMessage>) -> Result<V
 }
 
 fn forks_of(state: &StateMachine) -> Vec<Fork> {
-    // Of a recovery before machine version 5, only the index in the root is known.
+    // The recoveries of early releases have recorded only the index in the root.
     let older = state.sites().superseded.iter();
     let older = older
         .filter(|old| state.forks().of(old.cluster).is_none())
@@ -274,13 +272,4 @@ fn forks_of(state: &StateMachine) -> Vec<Fork> {
             led_since: Timestamp::NEVER,
         });
     state.forks().all.iter().copied().chain(older).collect()
-}
-
-fn check_version(state: &StateMachine) -> Result<(), BrokerError> {
-    match state.machine_version() >= MachineVersion::V5 {
-        true => Ok(()),
-        false => Err(BrokerError::UpgradePending(
-            "a salvage needs machine version 5".to_owned(),
-        )),
-    }
 }

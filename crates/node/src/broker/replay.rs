@@ -185,20 +185,13 @@ impl Broker {
 }
 
 impl Broker {
-    fn has_version_6(&self) -> bool {
-        self.groups().root().machine_version() >= MachineVersion::V6
-    }
-
     fn replay_target(&self, to: &QueueName, source: QueueId, messages: &[StreamMessage]) -> Target {
         let letters = (0..).zip(messages);
         let letters = letters.filter_map(|(place, message)| Some((place, *message.details.letter.clone()?)));
-        match self.has_version_6() {
-            true => Target::Replayed {
-                queue: to.clone(),
-                source,
-                letters: letters.collect(),
-            },
-            false => Target::Replay(to.clone()),
+        Target::Replayed {
+            queue: to.clone(),
+            source,
+            letters: letters.collect(),
         }
     }
 
@@ -219,13 +212,12 @@ impl Broker {
             let (offset, extent) = seek(&self.requester, (&replay.queue, queue), partition, start).await?;
             partitions.push([offset, extent.next_offset]);
         }
-        // The groups of a queue in the same placement are in their partitions already. Earlier releases know only one pass.
+        // The groups of a queue in the same placement are in their partitions already.
         let targets = self
             .groups()
             .known_groups_of(replay.to.as_ref().unwrap_or(&replay.queue));
         if targets != self.groups().known_groups_of(&replay.queue)
             && !replay.is_dry_run
-            && self.has_version_6()
         {
             partitions = partitions.repeat(targets.len());
         }

@@ -15,9 +15,6 @@ use crate::common::error::BrokerError;
 /// The record of a step has its newest inputs, up to this many.
 const INPUTS_MAX: usize = 32;
 
-/// A new cluster reaches the machine version of login rules within this time.
-const VERSION_WITHIN: Duration = Duration::from_secs(4);
-
 /// A step that a cluster takes once for each input.
 #[derive(Clone, Copy, Debug)]
 pub enum SetupStep {
@@ -121,11 +118,10 @@ impl Broker {
         if self.cluster_requires_logins() || self.root().consensus.requires_login() {
             return Ok(());
         }
-        self.wait_for_version(MachineVersion::V5, VERSION_WITHIN).await;
         self.set_login_rule(rule).await
     }
 
-    /// Gives the cluster this rule, unless it has it. That needs machine version 5.
+    /// Gives the cluster this rule, unless it has it.
     pub async fn set_login_rule(&self, rule: LoginRule) -> Result<(), BrokerError> {
         self.root().catch_up_if_possible().await;
         if self.groups().look_at_root(StateMachine::login_rule) != rule {

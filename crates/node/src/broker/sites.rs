@@ -31,10 +31,6 @@ impl Broker {
     #[inline(never)]
     pub fn add_standby<'a>(&'a self, peer_address: &'a str) -> BoxFuture<'a, MembershipChange<NodeId>> {
         Box::pin(async move {
-            upgrade::fitted(
-                site_command(SiteChange::AddStandby(self.node_id())),
-                self.root().machine_version(),
-            )?;
             let add = self.services.sites.add(peer_address);
             self.requester
                 .login()

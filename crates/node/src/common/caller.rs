@@ -41,7 +41,6 @@ pub(crate) struct Principal {
 #[derive(Serialize, Deserialize)]
 struct EncodedCaller(EncodedUser, Option<SessionId>);
 
-/// The first two variants have the bytes of an `Option`, which released nodes read. The third needs machine version 5.
 #[derive(Serialize, Deserialize)]
 enum EncodedUser {
     Anonymous,

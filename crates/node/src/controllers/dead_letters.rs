@@ -43,9 +43,8 @@ impl DeadLetterRouter {
         let mut leadership = self.member.consensus().leadership();
         let (mut after, mut compared) = (None, None::<Instant>);
         while leadership.wait_for(|now| now.leading).await.is_ok() {
-            let (index, version) =
-                (self.member.consensus()).with_state(|state| (state.index(), state.machine_version()));
-            if version >= MachineVersion::V4 && compared.is_none_or(|at| at.elapsed() >= LIMITS_EVERY) {
+            let index = self.member.consensus().with_state(StateMachine::index);
+            if compared.is_none_or(|at| at.elapsed() >= LIMITS_EVERY) {
                 compared = Some(Instant::now());
                 self.replicate_copy_limits().await;
             }

@@ -169,8 +169,7 @@ impl RaftGroups {
     }
 
     /// On the origin of a publish: replaces an answer that says "not here" in other words by [`Rejection::REROUTE`]. A group gives one if the
-    /// target leaves between the fence and the apply, or if its leader runs release 0.5.0, which has no fence. `has_caught_up` is set
-    /// once this node has caught up with the root since the answer.
+    /// target leaves between the fence and the apply. `has_caught_up` is set once this node has caught up with the root since the answer.
     pub(crate) async fn check_answer(
         &self,
         group: ShardId,
@@ -178,22 +177,14 @@ impl RaftGroups {
         answer: &mut Answered<Reply>,
         has_caught_up: &mut bool,
     ) {
-        let has_effect = match &*answer {
-            Err(BrokerError::Rejected(rejection)) if lacks_target(group, rejection) => false,
-            _ if group == ShardId::ROOT => return,
-            other => match dropped_by_name(command, other) {
-                Some(has_effect) if self.root().machine_version() < MachineVersion::V6 => has_effect,
-                _ => return,
-            },
-        };
+        if !matches!(answer, Err(BrokerError::Rejected(rejection)) if lacks_target(group, rejection)) {
+            return;
+        }
         *has_caught_up = *has_caught_up || Box::pin(self.root().catch_up_if_possible()).await;
         let is_elsewhere =
             self.look_at_root(|root| ownership(root, group, command)) == Some(Ownership::Elsewhere);
-        if !has_effect && (is_elsewhere || !*has_caught_up) {
+        if is_elsewhere || !*has_caught_up {
             *answer = Err(Rejection::REROUTE.into());
-        } else if is_elsewhere {
-            let why = "a queue has left the placement, and the rest of the request was applied without it";
-            *answer = Err(BrokerError::UnknownInShard(why.to_owned()));
         }
     }
 }
@@ -206,28 +197,6 @@ fn lacks_target(group: ShardId, rejection: &Rejection) -> bool {
         Rejection::QueueNotFound(_) | Rejection::ExchangeNotFound(_) => group != ShardId::ROOT,
         _ => false,
     }
-}
-
-/// If a group has found no queue for a message that names one: whether it has applied other parts of the request.
-fn dropped_by_name(command: &Command, answer: &Answered<Reply>) -> Option<bool> {
-    let (published, has_settled) = match answer {
-        Err(BrokerError::Rejected(Rejection::Unroutable { exchange, .. })) => {
-            return (exchange.as_str() == DEFAULT_EXCHANGE).then_some(false);
-        }
-        Ok((_, Reply::Published(published))) => (std::slice::from_ref(published), false),
-        Ok((_, Reply::Transacted { settled, published })) => (&published[..], !settled.is_empty()),
-        _ => return None,
-    };
-    let has_dropped = command
-        .publishes()
-        .iter()
-        .zip(published)
-        .any(|(publish, result)| {
-            let exchange = publish.target.exchange();
-            !result.unroutable.is_empty() && exchange.is_none_or(|name| name.as_str() == DEFAULT_EXCHANGE)
-        });
-    let has_routed = |result: &Published| result.unroutable.len() < result.count as usize;
-    has_dropped.then(|| has_settled || published.iter().any(has_routed))
 }
 
 #[cfg(test)]
@@ -311,34 +280,5 @@ mod tests {
                 (4, Some(0))
             ]
         );
-    }
-
-    #[test]
-    fn a_transaction_that_an_unfenced_shard_has_applied_in_part_is_not_routed_again() {
-        let command = Command::Transact {
-            settlements: Vec::new(),
-            publishes: vec![publish(); 2],
-        };
-        for (settlements, routed, expected) in [
-            (0, [false; 2], Some(false)),
-            (0, [false, true], Some(true)),
-            (1, [false; 2], Some(true)),
-            (1, [true; 2], None),
-        ] {
-            let published = routed.map(|is_routed| Published {
-                first: MessageId { index: 1, number: 0 },
-                count: 1,
-                unroutable: Vec::from_iter((!is_routed).then_some(0)),
-                duplicates: Vec::new(),
-                replacements: Vec::new(),
-            });
-            let reply = Reply::Transacted {
-                settled: vec![Settled { leased_until: None }; settlements],
-                published: published.into(),
-            };
-            let (index, term, at) = (1, 1, Timestamp(1));
-            let answer = Ok((Position { index, term, at }, reply));
-            assert_eq!(dropped_by_name(&command, &answer), expected);
-        }
     }
 }

@@ -63,33 +63,9 @@ pub(crate) struct NodeReport {
     /// The node is shutting down, has diverged, is past a watermark or is slow or half broken, so it should get no leadership.
     pub(crate) is_unfit: bool,
     pub(crate) replicas: BTreeMap<ShardId, ReplicaReport>,
-    /// This field and the next are encoded after the rest, where release 0.3.0 ignores them.
-    #[serde(skip)]
     lags: BTreeMap<ShardId, Lags>,
-    #[serde(skip)]
     pub(crate) dirs: Dirs,
-    /// Encoded last, where release 0.5.0 ignores it.
-    #[serde(skip)]
     pub(crate) room: Room,
-}
-
-impl NodeReport {
-    fn encode(&self) -> Bytes {
-        wire::encode(&(self, &self.lags, &self.dirs, self.room))
-    }
-
-    fn decode(payload: &[u8]) -> Result<Self, BrokerError> {
-        let whole = wire::decode(payload).map(|(report, lags, dirs, room)| Self {
-            lags,
-            dirs,
-            room,
-            ..report
-        });
-        let without_room = || wire::decode(payload).map(|(report, lags, dirs)| Self { lags, dirs, ..report });
-        whole
-            .or_else(|_| without_room())
-            .or_else(|_| wire::decode(payload))
-    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -126,7 +102,7 @@ pub(crate) async fn send_reports(groups: RaftGroups) {
     for count in 0..=u64::MAX {
         *groups.shards().reports.recent_delay.lock() = groups.root().consensus.recent_delay();
         let report = groups.own_report(count);
-        let payload = report.encode();
+        let payload = wire::encode(&report);
         groups.take_report(own, report);
         groups.suspect_links_if_late();
         while calls.try_join_next().is_some() {}
@@ -327,7 +303,7 @@ impl RaftGroups {
 
     /// Takes another node's report, and returns this node's last one.
     pub(crate) fn receive_report(&self, node: NodeId, payload: &[u8]) -> Result<Bytes, BrokerError> {
-        let report = NodeReport::decode(payload)?;
+        let report: NodeReport = wire::decode(payload)?;
         let logs = report
             .dirs
             .logs
@@ -335,7 +311,7 @@ impl RaftGroups {
             .filter_map(|(dir, log)| Some((dir.shard, log.end()?)));
         self.note_logs_of(node, logs);
         self.take_report(node, report);
-        Ok(self.report_of(self.node_id()).unwrap_or_default().encode())
+        Ok(wire::encode(&self.report_of(self.node_id()).unwrap_or_default()))
     }
 
     fn take_report(&self, node: NodeId, report: NodeReport) {

@@ -38,7 +38,7 @@ pub(crate) enum Frame {
     Deliveries(Timestamp, Vec<(ConsumerId, Leased, Position, Content)>),
     /// The consumers as of a log index. Sent on a change, if the placement has several partitions.
     Consumers(u64, Vec<(ConsumerId, Usage)>),
-    /// In place of `Deliveries`, from machine version 4 on: one whose content is larger than a chunk. The origin reads the
+    /// In place of `Deliveries`: one whose content is larger than a chunk. The origin reads the
     /// content when it has the memory for it.
     Large(Timestamp, ConsumerId, Leased, Position),
 }

@@ -103,13 +103,6 @@ fn malformed(error: &BrokerError) -> Status {
 
 #[tonic::async_trait]
 impl Forward for Service {
-    async fn propose(
-        &self,
-        request: GrpcRequest<ForwardRequest>,
-    ) -> Result<Response<ForwardResponse>, Status> {
-        self.clone().decide(request.into_inner()).await.map(Response::new)
-    }
-
     type ProposeEachStream = BoxStream<'static, Result<ForwardResponse, Status>>;
 
     async fn propose_each(

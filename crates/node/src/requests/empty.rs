@@ -57,7 +57,7 @@ impl Requester {
         let is_placed = self
             .groups()
             .look_at_root(|state| state.placement_of_queue(name).is_some());
-        if !is_placed || self.login.root().machine_version() < MachineVersion::V5 {
+        if !is_placed {
             return delete.await;
         }
         // A queue that is in use gets no check, which would refuse its publishers.

@@ -68,42 +68,6 @@ pub struct Undone {
 }
 
 impl Requester {
-    /// Before machine version 3 a command can name only the last copy of a message. That is enough if all later copies
-    /// leave the queue too. Any other copy keeps its selector, so the command is refused until the upgrade.
-    pub(crate) fn operate_command(
-        &self,
-        queue: QueueName,
-        mut messages: Vec<Selector>,
-        operation: Operation,
-    ) -> Command {
-        if self.shard().machine_version() < MachineVersion::V3 {
-            let copy_of = |selector: &Selector| match selector {
-                Selector::Copy(copy) => Some(*copy),
-                _ => None,
-            };
-            let leaving: BTreeSet<CopyId> = match operation {
-                Operation::Reschedule { .. } => BTreeSet::new(),
-                _ => messages.iter().filter_map(copy_of).collect(),
-            };
-            self.consensus().with_state(|state| {
-                for selector in &mut messages {
-                    let Some(copy) = copy_of(selector) else { continue };
-                    let held: Vec<CopyId> = state.copies(&queue, copy.message).collect();
-                    let is_reached = held.contains(&copy)
-                        && held.iter().all(|other| *other <= copy || leaving.contains(other));
-                    if is_reached || held.is_empty() {
-                        *selector = Selector::Message(copy.message);
-                    }
-                }
-            });
-        }
-        Command::Operate {
-            queue,
-            messages,
-            operation,
-        }
-    }
-
     /// A redrive in the group of its member.
     pub(super) async fn redrive_in_group(
         &self,
@@ -239,11 +203,11 @@ impl Requester {
             // The first attempt may have left nothing to select, so a retry proposes a `Tick` to get its
             // stored outcome.
             ([], Some(_)) => Command::Tick,
-            _ => self.operate_command(
+            _ => Command::Operate {
                 queue,
-                chosen.iter().copied().map(Selector::Copy).collect(),
+                messages: chosen.iter().copied().map(Selector::Copy).collect(),
                 operation,
-            ),
+            },
         };
         let (position, repeated, reply) = self.propose_as_member(id, command, Vec::new()).await?;
         match reply {

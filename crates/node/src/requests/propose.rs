@@ -197,7 +197,7 @@ impl Requester {
             id: Some(*id),
             command: self.authorize(command).await?,
         };
-        // A leader of release 0.5.0 does not check the work.
+        // The leader would refuse it too, but only after the transfer.
         work::weight(self.consensus(), &request.command)?;
         let has_leader = || self.consensus().hears_leader();
         let extension = if has_leader() {

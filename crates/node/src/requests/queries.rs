@@ -166,10 +166,8 @@ queries! {
         }
     }
 
-    /// Empty until the shard can apply a change of its shares.
     query_uses Uses(replica) -> BTreeMap<QueueId, PartitionUse> {
-        let uses = |state: &StateMachine| (state.machine_version() >= MachineVersion::V4).then(|| state.partition_uses());
-        replica.member().read_state(uses).await?.unwrap_or_default()
+        replica.member().read_state(StateMachine::partition_uses).await?
     }
 
     query_droppable Droppable(replica, queue: QueueId, excess: Excess) -> Vec<Droppable> {
@@ -223,7 +221,7 @@ queries! {
         replica.member().read_state(|state| state.inventory(copy, from)).await?
     }
 
-    /// From machine version 6 on: `query_summary`, with the counts of replaced messages that are not 0.
+    /// `query_summary`, with the counts of replaced messages that are not 0.
     query_summary_and_replaced SummaryAndReplaced(replica, scope: Scope) -> (ShardSummary, BTreeMap<QueueId, u64>) {
         let summary = replica.summarize(&scope).await?;
         let replaced = summary.queues.iter().map(|(id, queue)| (*id, queue.counts.replaced));
@@ -231,7 +229,7 @@ queries! {
         (summary, replaced)
     }
 
-    /// From machine version 6 on: as `query_lags`, with how close retention is.
+    /// As `query_lags`, with how close retention is.
     query_backlogs Backlogs(replica, queue: QueueId, offsets: Vec<u64>) -> Option<Vec<Backlog>> {
         let now = replica.shard().observers.meter.now();
         replica.member().read_state(|state| offsets.iter().map(|offset| state.stream_backlog(queue, *offset, now)).collect()).await?

@@ -66,9 +66,6 @@ impl Requester {
         shard: ShardId,
         scope: Scope,
     ) -> Result<ShardSummary, BrokerError> {
-        if self.shard().machine_version() < MachineVersion::V6 {
-            return self.query_summary(shard, scope).await;
-        }
         let (mut summary, replaced) = self.query_summary_and_replaced(shard, scope).await?;
         for (id, queue) in &mut summary.queues {
             queue.counts.replaced = replaced.get(id).copied().unwrap_or(0);

@@ -19,10 +19,7 @@ impl Requester {
         id: Option<RequestId>,
         settlements: &[Settlement],
     ) -> Result<(), BrokerError> {
-        // The nodes of earlier releases do not know the query.
-        let can_ask =
-            self.groups().has_placements() && self.groups().root().machine_version() >= MachineVersion::V6;
-        if !can_ask {
+        if !self.groups().has_placements() {
             return Ok(());
         }
         let routed_at = self.groups().regrouped_at();

@@ -63,9 +63,8 @@ pub(crate) async fn follow_wall_clock(shard: Arc<Shard>, root: Consensus) {
             continue;
         };
         let offset = WallOffset::between(now, quorum.time.now(consensus.clock()));
-        let (version, before) = consensus.with_state(|state| (state.machine_version(), state.wall_offset()));
-        if version >= MachineVersion::V4
-            && !consensus.with_state(quorate_core::StateMachine::is_wall_offset_fixed)
+        let before = consensus.with_state(quorate_core::StateMachine::wall_offset);
+        if !consensus.with_state(quorate_core::StateMachine::is_wall_offset_fixed)
             && offset.0.abs_diff(before.0) > OFFSET_ERROR_MAX_MS
             && shard
                 .propose_own_as_leader(Command::SetWallOffset(offset), PROPOSE_WITHIN)

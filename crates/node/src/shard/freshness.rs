@@ -77,9 +77,7 @@ impl Shard {
                 return true;
             }
             let began_at = Instant::now();
-            // Machine version 1 has no read index, and no access rules either.
-            let result = self.catch_up().await;
-            let is_done = matches!(result, Ok(()) | Err(BrokerError::UpgradePending(_)));
+            let is_done = self.catch_up().await.is_ok();
             if is_done {
                 *freshness.current_at.lock() = Some(began_at);
             }

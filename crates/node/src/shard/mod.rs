@@ -75,6 +75,9 @@ use crate::common::error::BrokerError;
 /// How long a background task waits for one commit or read barrier, before the group's recent delay is added.
 pub(crate) const COMMIT_WITHIN: Duration = Duration::from_secs(2);
 
+/// Why a node that [is below the floor](Shard::is_below_floor) serves no client.
+pub(crate) const BELOW_FLOOR: &str = "has the data of an older release, until a leader of this release upgrades it";
+
 pub(crate) struct Shard {
     pub(crate) consensus: Consensus,
     pub(crate) batcher: Batcher,
@@ -154,8 +157,9 @@ impl Shard {
         self.consensus.leadership().borrow().leading
     }
 
+    /// The version under which a new command would be applied. No leader proposes one below the floor.
     pub(crate) fn machine_version(&self) -> MachineVersion {
-        self.consensus.with_state(StateMachine::machine_version)
+        (self.consensus.with_state(StateMachine::machine_version)).max(MachineVersion::FLOOR)
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -279,8 +283,6 @@ impl Shard {
                     self.dispatch().wait_applied(index).await;
                     return Ok(());
                 }
-                // The leader may run a release that cannot serve a read index.
-                self.check_version()?;
                 if !forward::may_try_again(&mut leadership, Duration::from_millis(50)).await {
                     return Err(BrokerError::ShuttingDown);
                 }
@@ -307,17 +309,9 @@ impl Shard {
         }
     }
 
-    /// Refuses while the cluster is known to be at machine version 1.
-    pub(crate) fn check_version(&self) -> Result<(), BrokerError> {
-        let (index, version) = self
-            .consensus
-            .with_state(|state| (state.index(), state.machine_version()));
-        if index > 0 && version == MachineVersion::V1 {
-            return Err(BrokerError::UpgradePending(
-                "this protocol needs machine version 2".to_owned(),
-            ));
-        }
-        Ok(())
+    /// Whether this member has applied only entries of a release before the last one. It then serves no client.
+    pub(crate) fn is_below_floor(&self) -> bool {
+        (self.consensus).with_state(|state| state.index() > 0 && state.machine_version() < MachineVersion::FLOOR)
     }
 
     /// Waits until the state knows this node's incarnation, so that new sessions and waiting leases are not mistaken
@@ -357,6 +351,9 @@ impl Shard {
         }
         if status.state_index == 0 {
             return Err("has applied no command yet".to_owned());
+        }
+        if self.is_below_floor() {
+            return Err(BELOW_FLOOR.to_owned());
         }
         Ok(())
     }

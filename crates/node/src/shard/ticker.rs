@@ -28,8 +28,7 @@ const LEASE_TICK: Millis = Millis(1_000);
 fn next_tick(state: &StateMachine, now: Option<Timestamp>) -> Option<Timestamp> {
     let quiet_from = state.now().after(LEASE_TICK);
     // Checking for leases iterates over the queues, so it is done only once the log is idle.
-    let for_leases = state.machine_version() > MachineVersion::V1
-        && now.is_none_or(|now| now < quiet_from || state.has_leases());
+    let for_leases = now.is_none_or(|now| now < quiet_from || state.has_leases());
     state
         .next_deadline()
         .into_iter()

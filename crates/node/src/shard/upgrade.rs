@@ -13,7 +13,22 @@ use crate::shard::batcher::Proposal;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// While leading, raises the version one step at a time. Ends at the newest.
+/// For a new leader below the floor: waits for a majority, and until no member of an older release runs.
+pub(super) async fn wait_until_floor_is_allowed(consensus: &Consensus) {
+    let mut logged = None;
+    while let Err(blocked) = consensus.allow_upgrade(MachineVersion::FLOOR).await {
+        if logged.as_ref() != Some(&blocked) {
+            tracing::warn!(
+                "serving no client until a majority runs this release, and no node an older one: {}",
+                blocked.reasons.join("; ")
+            );
+            logged = Some(blocked);
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
+
+/// While leading, raises the version from the floor to the newest, and then ends.
 pub(crate) async fn run(shard: Arc<Shard>) {
     let mut logged = String::new();
     loop {
@@ -22,10 +37,10 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         if in_force == MachineVersion::NEWEST {
             return;
         }
-        if !shard.consensus.leadership().borrow().leading {
+        if in_force < MachineVersion::FLOOR || !shard.is_leading() {
             continue;
         }
-        let to = MachineVersion(in_force.0 + 1);
+        let to = MachineVersion::NEWEST;
         let proposal = Proposal {
             requests: vec![Request {
                 id: None,
@@ -65,7 +80,7 @@ pub(crate) fn fitted(command: Command, in_force: MachineVersion) -> Result<Comma
 pub(crate) async fn check(consensus: &Consensus, requests: &[Request]) -> Result<(), BrokerError> {
     for Request { command, .. } in requests {
         let needed = command.machine_version();
-        if needed == MachineVersion::V1 || needed <= consensus.with_state(StateMachine::machine_version) {
+        if needed == MachineVersion::FLOOR || needed <= consensus.with_state(StateMachine::machine_version) {
             continue;
         }
         let allowed = Box::pin(consensus.allow_upgrade(needed)).await;

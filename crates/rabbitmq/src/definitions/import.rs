@@ -370,17 +370,10 @@ impl Import<'_> {
             self.report.notes.push(note.to_owned());
             return Ok(());
         }
-        let required = match self.is_dry_run {
-            true => Ok(()),
-            false => self.broker.require_logins_by(LoginRule::Required).await,
-        };
-        let note = match required {
-            Ok(()) => "the file has users, so every client needs a login after the import",
-            Err(BrokerError::UpgradePending(_)) => {
-                "before machine version 5, clients need no login after the import; run `quorate auth enable`"
-            }
-            Err(error) => return Err(error),
-        };
+        if !self.is_dry_run {
+            self.broker.require_logins_by(LoginRule::Required).await?;
+        }
+        let note = "the file has users, so every client needs a login after the import";
         self.report.notes.push(note.to_owned());
         Ok(())
     }

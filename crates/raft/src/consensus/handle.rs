@@ -274,8 +274,8 @@ impl Consensus {
         })
     }
 
-    /// Succeeds if every member, this one included, supports a machine version. From then on this node adds
-    /// no member that does not. Call it before proposing the upgrade.
+    /// Succeeds if every member, this one included, supports a machine version. For the floor, a minority may be silent.
+    /// From then on this node adds no member that does not support it. Call it before proposing the upgrade.
     #[inline(never)]
     pub fn allow_upgrade(&self, to: MachineVersion) -> BoxFuture<'_, Result<(), UpgradeBlocked>> {
         Box::pin(self.inner.membership.allow_upgrade(to))
@@ -354,24 +354,18 @@ impl Consensus {
 
     /// The cluster time at which a leadership begins. None if no quorum responds in time.
     ///
-    /// It is the lower median of a quorum's estimates, which no wall clock affects. If all of that quorum have just started, or
-    /// if the state cannot record an `offset` yet, it follows from the lower median of their wall clocks.
+    /// It is the lower median of a quorum's estimates, which no wall clock affects. If all of that quorum have just started,
+    /// it follows from the lower median of their wall clocks and the `offset`.
     ///
-    /// The only voter of a shard may have a wrong clock, so it takes the root's time. With an `offset` it gets None until it
-    /// has an estimate. Without one the root's leader may run a release that reports no time, so a new shard begins at the
-    /// root's last entry.
+    /// The only voter of a shard may have a wrong clock, so it takes the root's time, and gets None until it has an estimate.
     #[inline(never)]
-    pub fn sample_time(&self, offset: Option<WallOffset>) -> BoxFuture<'_, Option<Timestamp>> {
+    pub fn sample_time(&self, offset: WallOffset) -> BoxFuture<'_, Option<Timestamp>> {
         Box::pin(async move {
             let inner = &self.inner;
             let membership = inner.membership.effective();
             let voters: Vec<u64> = membership.voter_ids().collect();
             if voters.len() == 1 && self.shard() != ShardId::ROOT {
-                return inner.groups.time.now().or_else(|| match offset {
-                    Some(_) => None,
-                    None if self.with_state(StateMachine::index) == 0 => inner.groups.root_time(),
-                    None => Some(Timestamp(self.clock().wall_ms())),
-                });
+                return inner.groups.time.now();
             }
             let quorum = voters.len() / 2 + 1;
             let known = members(&membership);
@@ -411,10 +405,8 @@ impl Consensus {
                 lower_median(&mut Vec::from_iter(known.map(Timestamp)))
             };
             let wall = median(|sample| sample.wall_ms).unwrap_or_default();
-            let by_wall_clocks = |offset| time_after_outage(wall, offset, self.with_state(StateMachine::now));
-            let cluster =
-                |offset| median(|sample| sample.cluster_ms).unwrap_or_else(|| by_wall_clocks(offset));
-            Some(offset.map_or(wall, cluster))
+            let by_wall_clocks = || time_after_outage(wall, offset, self.with_state(StateMachine::now));
+            Some(median(|sample| sample.cluster_ms).unwrap_or_else(by_wall_clocks))
         })
     }
 
@@ -455,14 +447,13 @@ impl Consensus {
         Box::pin(self.inner.membership.redundancy(shard, nodes))
     }
 
-    /// On the root: asks these nodes about the logs of their replicas of a group. The error is a node whose release does not
-    /// report that.
+    /// On the root: asks these nodes about the logs of their replicas of a group.
     #[inline(never)]
     pub fn running_logs<'a>(
         &'a self,
         shard: ShardId,
         nodes: &'a [NodeId],
-    ) -> BoxFuture<'a, Result<RunningLogs, NodeId>> {
+    ) -> BoxFuture<'a, RunningLogs> {
         Box::pin(self.inner.membership.running_logs(shard, nodes))
     }
 

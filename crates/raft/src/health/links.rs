@@ -49,8 +49,8 @@ struct State {
     reluctant_until: Option<Instant>,
     /// Of the nodes that are being probed.
     links: BTreeMap<NodeId, Link>,
-    /// With their times of arrival. None is that of a release without probes.
-    reports: BTreeMap<NodeId, (Instant, Option<HealthReport>)>,
+    /// With their times of arrival.
+    reports: BTreeMap<NodeId, (Instant, HealthReport)>,
     /// The nodes that did not answer the last `Hello`, and whether each has sent one since.
     unanswered: BTreeMap<NodeId, bool>,
     /// The nodes whose certificate has expired.
@@ -100,7 +100,7 @@ impl Links {
     /// stuck disk makes a node send the same bytes again and again, so that does not count.
     pub(crate) fn has_transfer(&self, is_forwarding: bool) -> bool {
         let (own, state) = (self.own_report(), self.state.lock());
-        let reports = || state.current().filter_map(|(_, report)| report).chain([&own]);
+        let reports = || state.current().map(|(_, report)| report).chain([&own]);
         (is_forwarding || reports().any(|it| it.transferring))
             && !reports().any(|it| it.disk_stuck)
             && !state.has_broken_link()
@@ -128,7 +128,7 @@ impl Links {
 
     /// A voter has answered `Hello`.
     pub(crate) fn note_answer(&self, from: NodeId, hello: &HelloResponse) {
-        self.take_report(from, hello.health.clone());
+        self.take_report(from, hello.health.clone().unwrap_or_default());
         let mut state = self.state.lock();
         state.unanswered.remove(&from);
         match hello.certificate_expired {
@@ -149,9 +149,9 @@ impl Links {
         }
     }
 
-    /// Takes a member's report. None is the answer of a release without probes.
-    pub(crate) fn take_report(&self, from: NodeId, report: Option<HealthReport>) {
-        if let Some(spread) = report.as_ref().and_then(|it| it.spread.checked_sub(1)) {
+    /// Takes a member's report.
+    pub(crate) fn take_report(&self, from: NodeId, report: HealthReport) {
+        if let Some(spread) = report.spread.checked_sub(1) {
             self.probe((spread as usize).min(SPREAD_MAX - 1));
         }
         let mut state = self.state.lock();
@@ -231,22 +231,17 @@ impl Links {
             return None;
         }
         let own_report = self.own_report();
-        // A release without probes is presumed to reach what this node reaches.
-        let presumed = HealthReport {
-            reached: own_report.reached.iter().copied().chain([own.0]).collect(),
-            ..HealthReport::default()
-        };
         let state = self.state.lock();
         let current = state
             .reports
             .iter()
             .filter(|(_, (at, _))| at.elapsed() < VALID_FOR);
         let others = current.map(|(node, (at, report))| {
-            let mut report = report.as_ref().unwrap_or(&presumed).clone();
+            let mut report = report.clone();
             report.reached.retain(|_| at.elapsed() < REACHED_FOR);
             (*node, report)
         });
-        Some(others.chain([(own, own_report.clone())]).collect())
+        Some(others.chain([(own, own_report)]).collect())
     }
 
     /// The nodes that run, and with which this node has been unable to exchange large requests for some seconds.
@@ -268,12 +263,12 @@ impl Links {
 
 impl State {
     /// The reports that are still valid.
-    fn current(&self) -> impl Iterator<Item = (NodeId, Option<&HealthReport>)> {
+    fn current(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
         let valid = self
             .reports
             .iter()
             .filter(|(_, (at, _))| at.elapsed() < VALID_FOR);
-        valid.map(|(node, (_, report))| (*node, report.as_ref()))
+        valid.map(|(node, (_, report))| (*node, report))
     }
 
     fn has_broken_link(&self) -> bool {
@@ -283,13 +278,13 @@ impl State {
     /// The nodes that report that their large probes do not reach a node.
     fn failing_to_reach(&self, node: NodeId) -> BTreeSet<NodeId> {
         let fails = |report: &HealthReport| report.broken.contains(&node.0);
-        let failing = self.current().filter(|(_, report)| report.is_some_and(fails));
+        let failing = self.current().filter(|(_, report)| fails(report));
         failing.map(|(from, _)| from).collect()
     }
 
     /// The nodes that this node or another one has heard from lately.
     fn running(&self) -> BTreeSet<NodeId> {
-        let reports = self.current().filter_map(|(_, report)| report);
+        let reports = self.current().map(|(_, report)| report);
         let reached = reports.flat_map(|it| &it.reached).copied().map(NodeId);
         self.current().map(|(node, _)| node).chain(reached).collect()
     }

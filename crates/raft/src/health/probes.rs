@@ -10,7 +10,6 @@ use futures_util::future::{join, join_all};
 use quorate_core::ids::NodeId;
 use quorate_proto::internal as wire;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::Code;
 
 use super::CHECK_EVERY;
 use crate::adaptive_timeout::AdaptiveTimeout;
@@ -129,12 +128,8 @@ impl Target<'_> {
             padding,
         };
         async move {
-            let report = match client.ok_or(())?.probe(request).await {
-                Ok(report) => Some(report.into_inner()),
-                Err(status) if status.code() == Code::Unimplemented => None,
-                Err(_) => return Err(()),
-            };
-            links.take_report(node, report);
+            let report = client.ok_or(())?.probe(request).await.map_err(drop)?;
+            links.take_report(node, report.into_inner());
             Ok(())
         }
     }

@@ -466,14 +466,13 @@ impl NetSnapshot<TypeConfig> for Peer {
             biased;
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),
             prepared = tokio::time::timeout(stall, prepare) => match prepared {
-                Ok(Ok(from)) => Some(from.into_inner()),
-                Ok(Err(status)) if status.code() == Code::Unimplemented => None,
+                Ok(Ok(from)) => from.into_inner(),
                 Ok(Err(status)) => return Err(self.failed(RPCTypes::InstallSnapshot, &status).into()),
                 Err(_) => return Err(self.late(RPCTypes::InstallSnapshot, stall).into()),
             },
         };
         let begin = wire::SnapshotBegin {
-            contents_from,
+            contents_from: Some(contents_from),
             envelope: Some(self.envelope()),
             vote: Some(convert::vote(&vote)),
             meta: crate::codec::encode_snapshot_meta(&snapshot.meta).into(),

@@ -103,8 +103,8 @@ pub(crate) fn append_back(
         }
     }
     let vote = vote_back(request.vote.as_ref())?;
-    // The stream of a deposed leader of release 0.3.0 or older can pair its old vote with the next leader's commit.
-    // Believing that would apply entries that the next leader has replaced.
+    // A leader vouches only for the commits of its own term and earlier ones. Believing a later one would apply entries
+    // that the next leader has replaced.
     let leader_commit = request.leader_commit.as_ref().map(log_id_back);
     Ok(AppendEntriesRequest {
         vote,

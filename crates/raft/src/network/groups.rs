@@ -72,7 +72,7 @@ impl Groups {
     /// The machine version in force in the root.
     pub(crate) fn root_version(&self) -> MachineVersion {
         let root = self.of(None);
-        root.map_or(MachineVersion::V1, |root| {
+        root.map_or(MachineVersion::FLOOR, |root| {
             root.state.broker.read().machine_version()
         })
     }
@@ -97,11 +97,6 @@ impl Groups {
         let on_standbys =
             replicas.filter(|it| nodes.contains(&it.node) || state.sites().switching_to.is_some());
         on_standbys.filter_map(|it| Some(it.id?.0)).collect()
-    }
-
-    /// The cluster time of the root's last applied entry.
-    pub(crate) fn root_time(&self) -> Option<Timestamp> {
-        Some(self.of(None).ok()?.state.broker.read().now())
     }
 
     /// The root's offset of wall time.

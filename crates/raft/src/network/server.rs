@@ -137,7 +137,7 @@ impl PeerService {
             seen: seen.ids.into_iter().collect(),
             peers: seen.peers,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            machine_version_min: MachineVersion::V1.0.into(),
+            machine_version_min: MachineVersion::FLOOR.0.into(),
             machine_version_max: self.machine_version_max.0.into(),
             machine_version: state.machine_version().0.into(),
             sender_found_at,
@@ -171,7 +171,7 @@ impl PeerService {
     ) -> Result<Response<wire::HealthReport>, Status> {
         let from = self.identity.admit(request.envelope.as_ref()).await?;
         let links = &self.membership.groups.links;
-        links.take_report(NodeId(from), request.health);
+        links.take_report(NodeId(from), request.health.unwrap_or_default());
         Ok(Response::new(links.own_report()))
     }
 

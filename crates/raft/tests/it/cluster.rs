@@ -183,7 +183,7 @@ impl Cluster {
             .flat_map(|(_, contents)| contents.clone())
             .collect();
         let entry = batch::encode(
-            quorate_core::MachineVersion::V1,
+            quorate_core::MachineVersion::FLOOR,
             Timestamp(1_000),
             &requests,
             &contents,

@@ -54,7 +54,7 @@ async fn proposals_are_in_the_log_in_the_order_of_the_calls() {
     let node = cluster.places[0].node();
     let epoch = node.leadership().borrow().epoch;
     let entry = quorate_core::batch::encode(
-        quorate_core::MachineVersion::V1,
+        quorate_core::MachineVersion::FLOOR,
         quorate_core::ids::Timestamp(1),
         &[],
         &[],
@@ -251,7 +251,7 @@ async fn measure() {
     let (command, contents) = publish(bodies(64, 1_000));
     let request = quorate_core::command::Request { id: None, command };
     let entry = quorate_core::batch::encode(
-        quorate_core::MachineVersion::V1,
+        quorate_core::MachineVersion::FLOOR,
         quorate_core::ids::Timestamp(1),
         &[request],
         &contents,

@@ -17,7 +17,7 @@ const SHARD: ShardId = ShardId(1);
 /// Returns its index.
 async fn propose(group: &Consensus, command: Command) -> u64 {
     let entry = batch::encode(
-        MachineVersion::V4,
+        MachineVersion::FLOOR,
         Timestamp(1_000),
         &[Request { id: None, command }],
         &[],
@@ -66,7 +66,7 @@ async fn a_shard_on_a_standby_takes_no_definitions_that_its_root_lacks() {
     propose(
         root,
         Command::Upgrade {
-            to: MachineVersion::V4,
+            to: MachineVersion::FLOOR,
         },
     )
     .await;
@@ -77,7 +77,7 @@ async fn a_shard_on_a_standby_takes_no_definitions_that_its_root_lacks() {
     propose(
         &leader,
         Command::Upgrade {
-            to: MachineVersion::V4,
+            to: MachineVersion::FLOOR,
         },
     )
     .await;

@@ -135,7 +135,7 @@ impl Cluster {
 
     async fn propose(&self, command: Command, contents: &[Bytes]) -> Proposed {
         let entry = batch::encode(
-            quorate_core::MachineVersion::V1,
+            quorate_core::MachineVersion::FLOOR,
             Timestamp(1_000),
             &[Request { id: None, command }],
             contents,

@@ -4,7 +4,7 @@
 //! for each value:   u8 space, u8 key length, key, u64 LE file offset, u32 LE length      (all wrapped as in `meta`)
 //! ```
 //!
-//! The file is only a hint. Releases up to 0.4.0 neither write nor read it, so it may be missing or outdated.
+//! The file is only a hint, so it may be missing or outdated.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

@@ -4,7 +4,7 @@
 //! 16 bytes cluster id, u64 LE base, u64 LE index, u64 LE index and u32 LE number of `next`; wrapped as in `meta`
 //! ```
 //!
-//! It is only a hint: without it, or with a damaged one, the contents are sent again. Release 0.4.0 neither writes nor reads it.
+//! It is only a hint: without it, or with a damaged one, the contents are sent again.
 
 use bytes::{Buf as _, BufMut as _};
 

@@ -117,12 +117,6 @@ impl Connection {
         Ok(())
     }
 
-    /// The highest credit that a consumer may have.
-    #[must_use]
-    pub fn credit_max(&self) -> u32 {
-        self.machine_version().credit_max()
-    }
-
     /// Sets a consumer's credit, if the consumer is still there.
     pub fn set_credit(&self, consumer: ConsumerId, credit: u32) {
         if let Some(session) = self.session.get() {
@@ -131,7 +125,7 @@ impl Connection {
     }
 
     /// Lets a consumer without a prefetch get this many further deliveries, whether it settles them or not. One may still arrive beyond
-    /// them, and the caller must release it. Needs [machine version 6](Self::machine_version).
+    /// them, and the caller must release it.
     pub fn set_link_credit(&self, consumer: ConsumerId, credit: u32) {
         if let Some(session) = self.session.get() {
             session.lock().set_link_credit(consumer, credit);
@@ -169,12 +163,6 @@ impl Connection {
         if let Some(session) = self.session.get() {
             session.lock().cancel_all();
         }
-    }
-
-    /// The machine version in this node's state.
-    #[must_use]
-    pub fn machine_version(&self) -> MachineVersion {
-        self.look(StateMachine::machine_version)
     }
 
     /// Limits the unsettled deliveries of a [group](ConsumerId::group) of consumers together.

@@ -7,12 +7,10 @@ use bytes::Bytes;
 use quorate_core::command::{self, Command, Settlement};
 use quorate_core::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use quorate_core::outcome::Reply;
-use quorate_core::{MachineVersion, StateMachine};
 use quorate_mutants::mutant;
 
 use super::Connection;
-use crate::common::config::MESSAGES_PER_REQUEST_MAX;
-use crate::common::error::{BrokerError, unexpected};
+use crate::common::error::BrokerError;
 use crate::common::publication::{Encoder, Publish};
 
 /// A transaction whose messages are encoded for the log.
@@ -35,55 +33,12 @@ impl Connection {
         let messages = publishes.iter().map(|publish| publish.messages.len()).sum();
         check_size("messages", messages, TRANSACTION_MESSAGES_MAX)?;
         check_size("settlements", settlements.len(), TRANSACTION_SETTLEMENTS_MAX)?;
-        let part_max = match mutant!("transaction-in-parts") {
-            true => 2,
-            false => MESSAGES_PER_REQUEST_MAX,
-        };
-        let needs_parts = messages.max(settlements.len()) > part_max
-            && (self.look(StateMachine::machine_version) < MachineVersion::V6
-                || mutant!("transaction-in-parts"));
-        match needs_parts {
-            true => Box::pin(self.commit_in_parts(channel, settlements, publishes, part_max)).await,
-            false => self.commit(channel, settlements, publishes).await,
+        if mutant!("transaction-in-parts") && !publishes.is_empty() && !settlements.is_empty() {
+            let published = Box::pin(self.commit(channel, Vec::new(), publishes)).await?;
+            Box::pin(self.commit(channel, settlements, Vec::new())).await?;
+            return Ok(published);
         }
-    }
-
-    /// Before machine version 6, no command can hold a large transaction. The settlements go last, so that a failure can
-    /// repeat messages but not lose them.
-    async fn commit_in_parts(
-        &self,
-        channel: u16,
-        settlements: Vec<Settlement>,
-        publishes: Vec<Publish>,
-        part_max: usize,
-    ) -> Result<Reply, BrokerError> {
-        let (mut settlements, mut publishes) = (settlements.into_iter(), publishes.into_iter());
-        let (mut all_settled, mut all_published) = (Vec::new(), Vec::new());
-        while settlements.len() + publishes.len() > 0 {
-            let next_publishes = publishes.by_ref().take(part_max).collect();
-            let count = if publishes.len() == 0 { part_max } else { 0 };
-            let next_settlements = settlements.by_ref().take(count).collect();
-            let has_applied = !all_settled.is_empty() || !all_published.is_empty();
-            let reply = match self.commit(channel, next_settlements, next_publishes).await {
-                Err(error) if has_applied && !error.may_have_applied() => {
-                    let why = format!("the first parts of the transaction were applied, and then: {error}");
-                    return Err(error.after_a_part(why));
-                }
-                reply => reply?,
-            };
-            match reply {
-                Reply::Transacted { settled, published } => {
-                    all_settled.extend(settled);
-                    all_published.extend(published);
-                }
-                Reply::Done => {}
-                other => return Err(unexpected(&other)),
-            }
-        }
-        Ok(Reply::Transacted {
-            settled: all_settled,
-            published: all_published,
-        })
+        self.commit(channel, settlements, publishes).await
     }
 
     /// A refusal changes nothing, so the command is sent again if this node had not known that a queue was deleted.

@@ -198,9 +198,6 @@ impl PlacementController {
 
     /// The change that lets a new shard start although one of its nodes has failed, or was removed, since its creation.
     fn unblock_start(&self, shard: ShardId, placements: &Placements) -> Option<PlacementChange> {
-        if self.groups.root().machine_version() < MachineVersion::V4 {
-            return None;
-        }
         let (record, has_leader) = (&placements.shards[&shard], self.groups.leader_of(shard).is_some());
         let is_removed =
             (self.groups.status().members.iter()).all(|it| it.node_id != record.replicas[0].node);

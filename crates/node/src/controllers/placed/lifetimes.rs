@@ -54,9 +54,7 @@ impl Lifetimes {
 
     pub(crate) async fn run(self) {
         self.groups().wait_for_a_placement().await;
-        let is_due = || {
-            self.groups().root().is_leading() && self.groups().root().machine_version() >= MachineVersion::V4
-        };
+        let is_due = || self.groups().root().is_leading();
         let outages = async {
             loop {
                 if is_due() {

@@ -6,7 +6,7 @@
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::ShardRecord;
 use quorate_mutants::mutant;
-use quorate_raft::{LogEnd, MemberStatus, RunningLogs};
+use quorate_raft::{MemberStatus, RunningLogs};
 
 use super::PlacementController;
 use crate::groups::{Log, NodeReport};
@@ -15,8 +15,6 @@ use crate::groups::{Log, NodeReport};
 #[derive(Clone)]
 struct Candidate {
     log: Log,
-    /// Known only while it runs.
-    applied_index: Option<u64>,
     is_voter: bool,
     /// Names its directory.
     since: u64,
@@ -55,7 +53,7 @@ impl PlacementController {
                 return Err(format!("node {} has not answered for shard {shard}", member.name));
             }
         }
-        let mut candidates = self.unranked_candidates(shard, record);
+        let mut candidates = self.unranked_candidates(shard);
         candidates.retain(|it| nodes.contains(&it.node));
         for candidate in &mut candidates {
             let is_listed = record
@@ -84,34 +82,21 @@ impl PlacementController {
         self.groups.report_of(node)?.dirs.start_errors.remove(&shard)
     }
 
-    fn unranked_candidates(&self, shard: ShardId, record: &ShardRecord) -> Vec<Candidate> {
+    fn unranked_candidates(&self, shard: ShardId) -> Vec<Candidate> {
         let mut candidates = Vec::new();
         for member in self.groups.root().consensus.status().members {
             let node = member.node_id;
             let Some(report) = self.groups.report_of(node) else {
                 continue;
             };
-            let running = record.on(node).zip(report.replicas.get(&shard));
             let candidate = |since, log| Candidate {
                 log,
-                applied_index: running
-                    .and_then(|(listed, it)| (listed.since == since).then_some(it.applied_index)),
                 is_voter: member.voter,
                 since,
                 node,
                 node_name: member.name.clone(),
             };
             let dirs = report.dirs.of(shard);
-            // Release 0.3.0 reports no directories.
-            if dirs.is_empty()
-                && let Some((listed, running)) = running
-            {
-                let applied = LogEnd {
-                    index: running.applied_index,
-                    ..LogEnd::default()
-                };
-                candidates.push(candidate(listed.since, Log::EndsAt(applied)));
-            }
             candidates.extend(dirs.into_iter().map(|(dir, log)| candidate(dir.since, log)));
         }
         candidates
@@ -125,21 +110,6 @@ fn ranked(mut candidates: Vec<Candidate>) -> Vec<Candidate> {
     candidates.sort_by_key(|it| {
         let rank = it.log.end().map(|end| end.rank_among(&ends));
         (rank, it.is_voter, it.since, it.node)
-    });
-    // Release 0.3.0 reports only its applied index, which the uncommitted entries of a deposed leader must not outrank.
-    // The upgraded replicas share one index and so keep their order. The best of them has all that the others have applied.
-    let has_term = |end: &LogEnd| end.term > 0 || end.cluster.is_some();
-    let upgraded = candidates
-        .iter()
-        .filter_map(|it| Some((it.log.end().filter(has_term)?.index, it.applied_index)));
-    let best = upgraded
-        .clone()
-        .next_back()
-        .map(|(last, applied)| applied.unwrap_or(last));
-    let shared = upgraded.filter_map(|(_, applied)| applied).max().max(best);
-    candidates.sort_by_key(|it| {
-        let end = it.log.end()?;
-        if has_term(&end) { shared } else { Some(end.index) }
     });
     candidates
 }
@@ -176,6 +146,8 @@ pub(crate) fn recover_command<'a>(lost: impl Iterator<Item = &'a MemberStatus>) 
 
 #[cfg(test)]
 mod tests {
+    use quorate_raft::LogEnd;
+
     use super::*;
 
     fn at(term: u64, index: u64) -> Log {
@@ -186,11 +158,9 @@ mod tests {
         })
     }
 
-    /// Each replica is a log and an applied index.
-    fn ranked_logs(replicas: &[(Log, Option<u64>)]) -> Vec<Log> {
-        let candidates = replicas.iter().map(|&(log, applied_index)| Candidate {
+    fn ranked_logs(logs: &[Log]) -> Vec<Log> {
+        let candidates = logs.iter().map(|&log| Candidate {
             log,
-            applied_index,
             is_voter: true,
             since: 1,
             node: NodeId(1),
@@ -201,23 +171,7 @@ mod tests {
 
     #[test]
     fn an_empty_replica_is_no_candidate_and_an_unknown_one_is_the_last_resort() {
-        let stopped = [at(2, 5), at(0, 0), at(1, 9), Log::Unreadable].map(|log| (log, None));
+        let stopped = [at(2, 5), at(0, 0), at(1, 9), Log::Unreadable];
         assert_eq!(ranked_logs(&stopped), [Log::Unreadable, at(1, 9), at(2, 5)]);
-    }
-
-    #[test]
-    fn the_applied_index_decides_only_beside_a_replica_that_reports_no_term() {
-        let deposed = (at(1, 9), Some(3));
-        assert_eq!(ranked_logs(&[(at(0, 5), Some(5)), deposed]), [at(1, 9), at(0, 5)]);
-        assert_eq!(ranked_logs(&[(at(2, 5), Some(2)), deposed]), [at(1, 9), at(2, 5)]);
-    }
-
-    #[test]
-    fn upgraded_replicas_keep_their_order_beside_one_that_reports_no_term() {
-        let (latest, lagging, deposed) = ((at(2, 8), Some(3)), (at(2, 6), Some(6)), (at(1, 9), None));
-        assert_eq!(
-            ranked_logs(&[latest, lagging, deposed, (at(0, 5), Some(5))]),
-            [at(0, 5), at(1, 9), at(2, 6), at(2, 8)]
-        );
     }
 }

@@ -194,10 +194,6 @@ impl ClusterRecovery<'_> {
     }
 
     fn restart_as_new_cluster(&self, plan: &Plan) -> Result<(), BrokerError> {
-        if self.groups().root().machine_version() < MachineVersion::V4 {
-            let problem = "the recovery of a running root needs machine version 4; stop all nodes, and start this one once with --force-new-cluster";
-            return Err(BrokerError::UpgradePending(problem.to_owned()));
-        }
         let refused = |problem| BrokerError::Invalid {
             field: "source",
             problem,

@@ -37,7 +37,7 @@ impl ClusterRecovery<'_> {
     pub(super) async fn plan_recovery(&self, lost: &[String]) -> Result<Result<Plan, NodeId>, BrokerError> {
         let members = self.groups().status().members;
         let all = Vec::from_iter(members.iter().map(|it| it.node_id));
-        let root = self.running_logs(ShardId::ROOT, &all).await?;
+        let root = self.running_logs(ShardId::ROOT, &all).await;
         let can_elect = root.can_elect();
         let best = root.0.iter().max_by_key(|(node, it)| {
             let leads_in = (can_elect && it.is_leading).then_some(it.term);
@@ -92,7 +92,7 @@ impl ClusterRecovery<'_> {
             let what = format!("shard {shard} to restart{}", cause.unwrap_or_default());
             return Ok(Some(ShardPlan::Waits(what)));
         }
-        let running = self.running_logs(shard, survivors).await?;
+        let running = self.running_logs(shard, survivors).await;
         // A replica that the root no longer lists is about to stop.
         let mut listed = running.clone();
         listed
@@ -115,20 +115,8 @@ impl ClusterRecovery<'_> {
         ))
     }
 
-    async fn running_logs(&self, shard: ShardId, nodes: &[NodeId]) -> Result<RunningLogs, BrokerError> {
-        self.groups()
-            .root()
-            .consensus
-            .running_logs(shard, nodes)
-            .await
-            .map_err(|node| {
-                let mut members = self.groups().status().members.into_iter();
-                let name = members.find(|it| it.node_id == node).map(|it| it.name);
-                BrokerError::UpgradePending(format!(
-                    "node {} runs an older release; upgrade it, or use --force-new-cluster",
-                    name.unwrap_or_default()
-                ))
-            })
+    async fn running_logs(&self, shard: ShardId, nodes: &[NodeId]) -> RunningLogs {
+        self.groups().root().consensus.running_logs(shard, nodes).await
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn run(replica: Member) {
     while leadership.wait_for(|now| now.leading).await.is_ok() {
         let began = Instant::now();
         replica.consensus().with_state(|state| {
-            let defined = (state.machine_version() >= MachineVersion::V4).then(|| state.defined_revision());
+            let defined = Some(state.defined_revision());
             if defined != has_limits.0 {
                 has_limits = (defined, state.has_shared_limits());
             }
@@ -142,9 +142,6 @@ impl Round {
     /// Returns whether it was applied in time. It is sent once, because it holds only for the reads that it follows from.
     async fn propose_own_change(&self, shard: ShardId, change: ShardChange) -> bool {
         let command = Command::ChangeShard(change);
-        if self.node.groups().root().machine_version() < command.machine_version() {
-            return false;
-        }
         let (link, own) = (
             self.node.groups().link(shard),
             Submission::of(Request { id: None, command }, Vec::new(), None),

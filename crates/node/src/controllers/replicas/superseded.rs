@@ -12,11 +12,7 @@ impl Replicas {
     pub(super) async fn record_forks_of(&self, replica: &Member) -> Option<()> {
         let root = self.groups.root();
         let mut forks = replica.consensus().with_state(|state| state.forks().all.clone());
-        root.consensus.with_state(|state| {
-            forks.retain(|fork| {
-                state.machine_version() >= MachineVersion::V5 && state.forks().of(fork.cluster).is_none()
-            });
-        });
+        (root.consensus).with_state(|state| forks.retain(|fork| state.forks().of(fork.cluster).is_none()));
         for fork in forks {
             let record = site_command(SiteChange::RecordFork(fork));
             root.consensus.hears_leader().then_some(())?;

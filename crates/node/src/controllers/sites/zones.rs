@@ -37,21 +37,16 @@ impl SiteController {
             .subscribe()
             .wait_for(|is_announced| *is_announced)
             .await;
-        if zone.is_some() && root.machine_version() < MachineVersion::V4 {
-            tracing::warn!("the zone takes effect once all nodes support machine version 4");
-        }
         while !self.is_zone_recorded() {
-            if root.machine_version() >= MachineVersion::V4 {
-                let set = site_command(SiteChange::SetZone(self.groups.node_id(), zone.cloned()));
-                root.propose_own(set, COMMIT_WITHIN).await;
-            }
+            let set = site_command(SiteChange::SetZone(self.groups.node_id(), zone.cloned()));
+            root.propose_own(set, COMMIT_WITHIN).await;
             tokio::time::sleep(CHECK_EVERY).await;
         }
     }
 
     /// A placement that is created before then would ignore the zone.
     pub(crate) fn check_zone_is_recorded(&self) -> Result<(), String> {
-        match self.is_zone_recorded() || self.groups.root().machine_version() < MachineVersion::V4 {
+        match self.is_zone_recorded() {
             true => Ok(()),
             false => Err("has not announced its zone yet".to_owned()),
         }

@@ -155,7 +155,6 @@ async fn frame(replica: &Requester, mut notices: Vec<Notice>) -> Result<Frame, B
         },
     ] = &notices[..]
         && leased.content_bytes as usize > BYTES_AT_ONCE
-        && replica.login().root().machine_version() >= MachineVersion::V4
     {
         local::authorize(replica, &notices)?;
         return Ok(Frame::Large(

@@ -536,8 +536,6 @@ impl Session {
             .into_iter()
             .filter_map(Attachment::close);
         let (requester, session, (_, epoch)) = (&self.requester, self.id, epochs.next()?);
-        let abort = Command::AbortSession { session, epoch };
-        let can_abort = || abort.machine_version() <= requester.shard().machine_version();
         let is_resumable = !self.reattaches();
         let has_stalled = || requester.groups().sockets().stalls.is_recent();
         // The outage may be why the client left, and no outage deletes a durable queue or uses an attempt.
@@ -552,7 +550,7 @@ impl Session {
             _ if is_resumable && (is_replaced || requester.groups().is_draining()) => Ending::Detach,
             Ending::Close | Ending::Abort if is_lost => Ending::Interrupt,
             Ending::Abort if is_resumable && has_stalled() => Ending::Detach,
-            Ending::Abort if !can_abort() || has_stalled() || was_evicted() || is_in_outage() => {
+            Ending::Abort if has_stalled() || was_evicted() || is_in_outage() => {
                 Ending::Interrupt
             }
             ending => ending,

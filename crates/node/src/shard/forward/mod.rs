@@ -140,19 +140,14 @@ pub(crate) async fn send(
     submission: &Submission,
     deadline: Instant,
 ) -> Result<Decided, BrokerError> {
-    let (mut client, envelope) = to_node(to.group, to.node)?;
+    let (client, envelope) = to_node(to.group, to.node)?;
     let version = to.group.with_state(quorate_core::StateMachine::machine_version);
     let request = ForwardRequest {
         shard: to.shard.0.into(),
         revision: to.revision,
         ..wire::request(envelope, version, submission)
     };
-    let call = async {
-        match version >= MachineVersion::V3 {
-            true => to.stream.call(client, to.node.0, request).await,
-            false => client.propose(request).await.map(Response::into_inner),
-        }
-    };
+    let call = to.stream.call(client, to.node.0, request);
     let response = match tokio::time::timeout_at(deadline + Duration::from_millis(100), call).await {
         Ok(Ok(response)) => response,
         Ok(Err(status)) if status.code() == Code::Unavailable && not_sent(&status) => {

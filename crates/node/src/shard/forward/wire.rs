@@ -65,8 +65,10 @@ pub(crate) fn submission(request: ForwardRequest) -> Result<Submission, String> 
         let caller = run.is_client.then(|| Arc::new(Caller { user, session }));
         callers.resize(requests.len().min(callers.len() + run.requests as usize), caller);
     }
-    // Release 0.2.0 names no callers, and has checked them itself.
-    callers.resize(requests.len(), None);
+    // A request without a caller would count as the node's own, which needs no permission.
+    if callers.len() != requests.len() {
+        return Err("a request has no caller".to_owned());
+    }
     let proposal = Proposal { requests, contents };
     Ok(Submission {
         proposal,
@@ -201,6 +203,9 @@ mod tests {
         };
         let wire = request(Envelope::default(), MachineVersion::NEWEST, &sent);
         assert_eq!(wire.callers.len(), 4);
+        let mut incomplete = wire.clone();
+        incomplete.callers.pop();
+        assert_eq!(submission(incomplete).err().unwrap(), "a request has no caller");
         let received = submission(wire).unwrap();
         assert_eq!((received.callers, received.works), (sent.callers, sent.works));
     }
