@@ -19,8 +19,8 @@ impl Broker {
         self.groups().counter()
     }
 
-    /// The sums over the nodes that answer. None if an answer is malformed, or if the totals are asked for without the
-    /// role `monitor`. Show a caller only the rows of the queues and exchanges that it has read.
+    /// The sums over the nodes that answer. None if the totals are asked for without the role `monitor`.
+    /// Show a caller only the rows of the queues and exchanges that it has read.
     #[inline(never)]
     pub fn counts_of_cluster(&self, rows: Rows) -> BoxFuture<'_, Option<Counts>> {
         Box::pin(async move {
@@ -28,11 +28,11 @@ impl Broker {
                 return None;
             }
             let call = async |mut client: wire::Client, message| client.activity(message).await;
-            let answers = self.groups().ask_other_nodes(wire::encode(&rows), call).await;
+            let answers = self.groups().ask_other_nodes(&rows, call).await;
             let mut counts = self.groups().activity().read(&rows);
             // Discarded: these are the sums over the nodes that answer.
-            for payload in answers.into_iter().flatten().flatten() {
-                counts.add(wire::decode(&payload).ok()?);
+            for answer in answers.into_iter().flatten() {
+                counts.add(answer);
             }
             Some(counts)
         })

@@ -266,10 +266,11 @@ async fn ask_leader_for_critical_groups(groups: &RaftGroups, node: NodeId) -> Op
         .as_ref()?
         .node_id;
     let leader = Some(leader).filter(|leader| *leader != groups.node_id())?;
+    let encoding = groups.encoding();
     // Discarded: this node's own view stands in, which counts a node that it cannot reach as down.
     let (mut client, message) = groups
-        .call_node(leader, ShardId::ROOT, wire::encode(&node))
+        .call_node(leader, ShardId::ROOT, encoding, encoding.encode(&node))
         .ok()?;
     let answer = tokio::time::timeout(LEADER_CHECKS_WITHIN, client.critical_groups(message)).await;
-    wire::decode(&answer.ok()?.ok()?.get_ref().payload).ok()
+    encoding.decode(&answer.ok()?.ok()?.get_ref().payload).ok()
 }

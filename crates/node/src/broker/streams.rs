@@ -231,8 +231,8 @@ async fn readers_of(
 ) -> (Vec<ReaderInfo>, bool) {
     let call = async |mut client: wire::Client, message| client.stream_readers(message).await;
     let mut is_partial = false;
-    for answer in groups.ask_other_nodes(wire::encode(&id), call).await {
-        match answer.and_then(|it| wire::decode::<Vec<ReaderInfo>>(&it.ok()?).ok()) {
+    for answer in groups.ask_other_nodes::<Vec<ReaderInfo>, _>(&id, call).await {
+        match answer {
             Some(more) => readers.extend(more),
             None => is_partial = true,
         }

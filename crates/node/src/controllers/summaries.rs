@@ -19,7 +19,7 @@ use crate::common::error::BrokerError;
 use crate::common::wait;
 use crate::groups::RaftGroups;
 use crate::requests::{QueueSummary, Requester, Scope, ShardSummary, StreamRead};
-use crate::shard::stats::{Dropped, QueueFinding, Rates, SAMPLE_DELAY, Traffic};
+use crate::shard::stats::{Dropped, PeriodTraffic, QueueFinding, Rates, SAMPLE_DELAY};
 
 /// The last reads of all shards.
 pub(crate) struct Summaries {
@@ -65,18 +65,6 @@ impl Summaries {
     async fn read_shard(&self, shard: ShardId, scope: Scope) {
         let began = Instant::now();
         let mut read = self.node.read_summary(shard, scope.clone()).await;
-        if let (Ok(read), Scope::All) = (&mut read, &scope)
-            // A dead letter without a route counts in its queue, and not in its exchange.
-            && (read.exchanges.values().any(|[_, unroutable, _]| *unroutable > 0)
-                || read.queues.values().any(|queue| queue.counts.dropped > 0))
-        {
-            let last_read = || self.by_shard.lock().entry(shard).or_default().unroutable.clone();
-            read.unroutable = self
-                .node
-                .query_unroutable(shard)
-                .await
-                .unwrap_or_else(|_| last_read());
-        }
         let siblings = self.groups().look_at_root(|root| {
             let placement = root.placements().of_shard(shard);
             // Both ends of a move have its queues.
@@ -259,14 +247,12 @@ impl Summaries {
     }
 
     /// Adds the traffic of placed queues in one period.
-    pub(crate) fn add_partition_traffic(&self, period: u64, traffic: &mut BTreeMap<QueueId, Traffic>) {
+    pub(crate) fn add_partition_traffic(&self, period: u64, traffic: &mut PeriodTraffic) {
         let summaries = self.by_shard.lock();
         let current = summaries
             .values()
             .filter(|shard| shard.period.abs_diff(period) <= 1);
-        for (queue, more) in current.flat_map(|shard| &shard.traffic) {
-            traffic.entry(*queue).or_default().add(more);
-        }
+        current.for_each(|shard| traffic.add(&shard.traffic));
     }
 
     /// The findings of all partitions, as last read. A queue may have the same one several times.
@@ -318,10 +304,12 @@ impl Summaries {
     }
 
     /// Adds the received, unroutable and duplicate messages of an exchange's partitions, as last read.
-    pub(crate) fn add_exchange_counts(&self, name: &ExchangeName, mut counts: [&mut u64; 3]) {
+    pub(crate) fn add_exchange_counts(&self, name: &ExchangeName, [received, unroutable, duplicates]: [&mut u64; 3]) {
         let summaries = self.by_shard.lock();
         for part in summaries.values().filter_map(|shard| shard.exchanges.get(name)) {
-            counts.iter_mut().zip(part).for_each(|(sum, more)| **sum += more);
+            *received += part.received;
+            *unroutable += part.unroutable;
+            *duplicates += part.duplicates;
         }
     }
 

@@ -11,6 +11,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_core::ids::ShardId;
 use quorate_raft::Backup;
 
+use super::wire::Encoding;
 use super::RaftGroups;
 use super::member::Member;
 use crate::common::error::BrokerError;
@@ -76,7 +77,7 @@ impl RaftGroups {
         if leader == self.node_id() {
             return self.back_up_replica(shard).await;
         }
-        let (mut client, request) = self.call_node(leader, shard, Bytes::new())?;
+        let (mut client, request) = self.call_node(leader, shard, Encoding::Positional, Bytes::new())?;
         let messages = client.back_up_shard(request).await;
         let messages = messages
             .map_err(|status| BrokerError::Internal(status.message().to_owned()))?

@@ -20,7 +20,8 @@ use tokio::time::Instant;
 use super::dirs::{Dir, Dirs, Log};
 use super::member::Member;
 use super::room::Room;
-use super::{RaftGroups, wire};
+use super::RaftGroups;
+use super::wire::Encoding;
 use crate::common::error::BrokerError;
 use crate::common::wait;
 
@@ -102,7 +103,8 @@ pub(crate) async fn send_reports(groups: RaftGroups) {
     for count in 0..=u64::MAX {
         *groups.shards().reports.recent_delay.lock() = groups.root().consensus.recent_delay();
         let report = groups.own_report(count);
-        let payload = wire::encode(&report);
+        let encoding = groups.encoding();
+        let payload = encoding.encode(&report);
         groups.take_report(own, report);
         groups.suspect_links_if_late();
         while calls.try_join_next().is_some() {}
@@ -111,10 +113,10 @@ pub(crate) async fn send_reports(groups: RaftGroups) {
         for node in members.into_iter().filter(|node| *node != own) {
             let (groups, payload) = (groups.clone(), payload.clone());
             calls.spawn(tokio::time::timeout(SEND_WITHIN, async move {
-                let (mut client, message) = groups.call_node(node, ShardId::ROOT, payload).ok()?;
+                let (mut client, message) = groups.call_node(node, ShardId::ROOT, encoding, payload).ok()?;
                 // Discarded: the next report follows within a second.
                 groups
-                    .receive_report(node, &client.report(message).await.ok()?.get_ref().payload)
+                    .receive_report(node, encoding, &client.report(message).await.ok()?.get_ref().payload)
                     .ok()
             }));
         }
@@ -302,8 +304,8 @@ impl RaftGroups {
     }
 
     /// Takes another node's report, and returns this node's last one.
-    pub(crate) fn receive_report(&self, node: NodeId, payload: &[u8]) -> Result<Bytes, BrokerError> {
-        let report: NodeReport = wire::decode(payload)?;
+    pub(crate) fn receive_report(&self, node: NodeId, encoding: Encoding, payload: &[u8]) -> Result<Bytes, BrokerError> {
+        let report: NodeReport = encoding.decode(payload)?;
         let logs = report
             .dirs
             .logs
@@ -311,7 +313,7 @@ impl RaftGroups {
             .filter_map(|(dir, log)| Some((dir.shard, log.end()?)));
         self.note_logs_of(node, logs);
         self.take_report(node, report);
-        Ok(wire::encode(&self.report_of(self.node_id()).unwrap_or_default()))
+        Ok(encoding.encode(&self.report_of(self.node_id()).unwrap_or_default()))
     }
 
     fn take_report(&self, node: NodeId, report: NodeReport) {

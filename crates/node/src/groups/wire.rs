@@ -1,6 +1,7 @@
-//! The payloads of `ShardMessage`, in postcard. They are a format between nodes: new variants go to the end.
+//! The payloads of `ShardMessage`, and their two [encodings](Encoding).
 
 use bytes::Bytes;
+use quorate_core::MachineVersion;
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, NodeId, ShardId, Timestamp};
 use quorate_core::outcome::Rejection;
@@ -15,6 +16,17 @@ use crate::common::content::Content;
 use crate::common::error::BrokerError;
 use crate::common::position::Position;
 use crate::shard::forward;
+
+/// How a payload is encoded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    /// MessagePack with the names of fields and variants, for queries and reports. A node ignores a field that it does not
+    /// know, so a type can gain one with `#[serde(default)]`. `Some(None)` is read as `None`.
+    Named,
+    /// Postcard, for payloads that carry messages. A type cannot gain a field, and new variants go to the end.
+    /// Release 0.6.0 knows no other encoding, so during its upgrade all payloads have this one.
+    Positional,
+}
 
 /// A replica's error. It never names a shard's leader, because a client would take that for the root's.
 #[derive(Debug, Serialize, Deserialize)]
@@ -83,15 +95,44 @@ impl Refusal {
     }
 }
 
+impl Encoding {
+    /// The encoding of a caller's message, which the response has too.
+    pub(crate) fn of(message: &ShardMessage) -> Self {
+        match message.has_named_fields {
+            true => Self::Named,
+            false => Self::Positional,
+        }
+    }
+
+    pub(crate) fn encode(self, value: &impl Serialize) -> Bytes {
+        match self {
+            Self::Named => (rmp_serde::to_vec_named(value).expect("every payload has a form in MessagePack")).into(),
+            Self::Positional => encode(value),
+        }
+    }
+
+    pub(crate) fn decode<T: DeserializeOwned>(self, payload: &[u8]) -> Result<T, BrokerError> {
+        match self {
+            Self::Named => rmp_serde::from_slice(payload).map_err(malformed),
+            Self::Positional => decode(payload),
+        }
+    }
+}
+
+/// For a value that is always [positional](Encoding::Positional).
 pub(crate) fn encode(value: &impl Serialize) -> Bytes {
     postcard::to_vec(value)
         .expect("memory takes all that postcard writes")
         .into()
 }
 
+/// For a value that is always [positional](Encoding::Positional).
 pub(crate) fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, BrokerError> {
-    postcard::from_bytes(payload)
-        .map_err(|error| BrokerError::Internal(format!("a node's message is malformed: {error:?}")))
+    postcard::from_bytes(payload).map_err(malformed)
+}
+
+fn malformed(error: impl std::fmt::Debug) -> BrokerError {
+    BrokerError::Internal(format!("a node's message is malformed: {error:?}"))
 }
 
 /// A response, or a later message of a stream.
@@ -106,11 +147,20 @@ pub(crate) fn message(payload: Bytes) -> ShardMessage {
 pub(crate) type Client = ForwardClient<Channel>;
 
 impl RaftGroups {
+    /// The encoding of queries and reports that every member can read.
+    pub(crate) fn encoding(&self) -> Encoding {
+        match self.root().machine_version() > MachineVersion::FLOOR {
+            true => Encoding::Named,
+            false => Encoding::Positional,
+        }
+    }
+
     /// A client for another node's peer port, and the first message of a call about a shard.
     pub(crate) fn call_node(
         &self,
         node: NodeId,
         shard: ShardId,
+        encoding: Encoding,
         payload: Bytes,
     ) -> Result<(Client, ShardMessage), BrokerError> {
         let found = forward::to_node(&self.root().consensus, node);
@@ -119,6 +169,7 @@ impl RaftGroups {
             envelope: Some(envelope),
             shard: shard.0.into(),
             payload,
+            has_named_fields: encoding == Encoding::Named,
         };
         Ok((client, message))
     }

@@ -127,13 +127,13 @@ pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
             if queue.settings().is_stream() {
                 counts.ready = 0;
             }
-            let traffic = traffic.get(&queue.id()).copied().unwrap_or_default();
+            let traffic = traffic.queues.get(&queue.id()).copied().unwrap_or_default();
             history.lock().record(period, queue.id(), &traffic, &counts);
         };
         broker.root().probe_queues(record).await;
         history
             .lock()
-            .record_unroutable(period, Traffic::unroutable(&traffic));
-        history.lock().end_period(period, traffic.values());
+            .record_unroutable(period, traffic.unroutable);
+        history.lock().end_period(period, traffic.queues.values());
     }
 }

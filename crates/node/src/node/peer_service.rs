@@ -12,13 +12,15 @@ use quorate_proto::internal::{
     ForwardRequest, ForwardResponse, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest,
     ReadIndexResponse, RelayBytes, ShardMessage,
 };
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tonic::{Request as GrpcRequest, Response, Status, Streaming};
 
 use crate::broker::Services;
 use crate::common::error::BrokerError;
 use crate::controllers::step_check::Step;
 use crate::groups::Member;
-use crate::groups::wire::{decode, encode, message};
+use crate::groups::wire::{Encoding, decode, encode, message};
 use crate::requests::serve_query;
 use crate::services::session::host_session;
 use crate::shard::forward::{CALL_BYTES_MAX, wire};
@@ -97,6 +99,15 @@ fn shard_id(shard: u32) -> Result<ShardId, Status> {
         .map_err(|_| Status::invalid_argument("the shard is out of range"))
 }
 
+fn payload_of<T: DeserializeOwned>(request: &GrpcRequest<ShardMessage>) -> Result<T, Status> {
+    let request = request.get_ref();
+    (Encoding::of(request).decode(&request.payload)).map_err(|error| malformed(&error))
+}
+
+fn respond(request: &GrpcRequest<ShardMessage>, answer: &impl Serialize) -> Response<ShardMessage> {
+    Response::new(message(Encoding::of(request.get_ref()).encode(answer)))
+}
+
 fn malformed(error: &BrokerError) -> Status {
     Status::invalid_argument(error.to_string())
 }
@@ -171,29 +182,23 @@ impl Forward for Service {
         let (member, sender) = self.admit(request.get_ref().envelope.as_ref())?;
         let own = member
             .groups()
-            .receive_report(sender, &request.get_ref().payload)
+            .receive_report(sender, Encoding::of(request.get_ref()), &request.get_ref().payload)
             .map_err(|error| malformed(&error))?;
         Ok(Response::new(message(own)))
     }
 
     async fn query(&self, request: GrpcRequest<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        let ShardMessage {
-            envelope,
-            shard,
-            payload,
-        } = request.into_inner();
-        let (member, _) = self.admit(envelope.as_ref())?;
-        Ok(Response::new(message(
-            serve_query(member.groups(), shard_id(shard)?, &payload).await,
-        )))
+        let request = request.get_ref();
+        let (member, _) = self.admit(request.envelope.as_ref())?;
+        let (shard, encoding) = (shard_id(request.shard)?, Encoding::of(request));
+        let response = serve_query(member.groups(), shard, encoding, &request.payload).await;
+        Ok(Response::new(message(response)))
     }
 
     async fn activity(&self, request: GrpcRequest<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
         let (member, _) = self.admit(request.get_ref().envelope.as_ref())?;
-        let rows = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
-        Ok(Response::new(message(encode(
-            &member.groups().activity().read(&rows),
-        ))))
+        let rows = payload_of(&request)?;
+        Ok(respond(&request, &member.groups().activity().read(&rows)))
     }
 
     async fn stream_readers(
@@ -201,9 +206,9 @@ impl Forward for Service {
         request: GrpcRequest<ShardMessage>,
     ) -> Result<Response<ShardMessage>, Status> {
         let (member, _) = self.admit(request.get_ref().envelope.as_ref())?;
-        let queue = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
+        let queue = payload_of(&request)?;
         let readers = self.services()?.readers.of(queue, member.groups().node_id());
-        Ok(Response::new(message(encode(&readers))))
+        Ok(respond(&request, &readers))
     }
 
     async fn critical_groups(
@@ -211,9 +216,9 @@ impl Forward for Service {
         request: GrpcRequest<ShardMessage>,
     ) -> Result<Response<ShardMessage>, Status> {
         self.admit(request.get_ref().envelope.as_ref())?;
-        let node = decode(&request.get_ref().payload).map_err(|error| malformed(&error))?;
+        let node = payload_of(&request)?;
         let (groups, _) = Step::Stop(node).examine(&self.services()?.placements).await;
-        Ok(Response::new(message(encode(&groups))))
+        Ok(respond(&request, &groups))
     }
 
     type HostSessionStream = BoxStream<'static, Result<ShardMessage, Status>>;
@@ -227,6 +232,7 @@ impl Forward for Service {
             envelope,
             shard,
             payload,
+            ..
         } = requests.message().await?.unwrap_or_default();
         let (member, _) = self.admit(envelope.as_ref())?;
         let caller = decode(&payload).map_err(|error| malformed(&error))?;

@@ -138,7 +138,7 @@ impl Requester {
     async fn current_counts(&self, queue: &QueueView) -> Result<QueueCounts, BrokerError> {
         let read = |shard| async move {
             let summary = self
-                .query_summary(shard, Scope::Queues(vec![queue.name.clone()]))
+                .read_summary(shard, Scope::Queues(vec![queue.name.clone()]))
                 .await?;
             let part = summary.queues.get(&queue.id);
             part.map(|it| it.counts)
@@ -155,7 +155,7 @@ impl Requester {
     async fn empty_queues(&self, mut names: Vec<QueueName>) -> Vec<QueueName> {
         let in_use = |(shard, mut names): (ShardId, Vec<QueueName>)| async move {
             if self.groups().link(shard).leader().is_some()
-                && let Ok(read) = self.query_summary(shard, Scope::Queues(names.clone())).await
+                && let Ok(read) = self.read_summary(shard, Scope::Queues(names.clone())).await
             {
                 let is_empty = |state: &StateMachine, name: &QueueName| {
                     let part = state.queue(name).and_then(|queue| read.queues.get(&queue.id));

@@ -106,7 +106,8 @@ impl Requester {
                 if self.groups().known_groups_of(queue) != shards {
                     return None;
                 }
-                if let Ok((_, true)) = self.query_demand(shard, queue.clone(), None, WAIT_MAX).await {
+                let demand = self.query_demand(shard, queue.clone(), None, WAIT_MAX).await;
+                if demand.is_ok_and(|demand| demand.can_deliver) {
                     return Some(shard);
                 }
             }

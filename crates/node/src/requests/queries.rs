@@ -3,6 +3,7 @@
 //! A query goes to the shard's leader. It runs for the origin's caller, after the replica has the definitions that the
 //! origin knows, and is linearizable within its shard. One for the root runs on the caller's own requester, and encodes nothing.
 
+mod floor;
 #[cfg(test)]
 mod tests;
 
@@ -20,7 +21,7 @@ use quorate_core::outcome::Rejection;
 use quorate_core::placement::{Cursor, Droppable, Excess, Export, Inventory, PartitionUse};
 use quorate_core::schedule::{OccurrenceResult, Schedule};
 use quorate_core::stream::Backlog;
-use quorate_core::{ConsumerView, LeaseHolders, MachineVersion, StateMachine};
+use quorate_core::{ConsumerView, LeaseHolders, StateMachine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -35,7 +36,7 @@ use crate::common::caller::Caller;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
 use crate::groups::RaftGroups;
-use crate::groups::wire::{self, Refusal};
+use crate::groups::wire::{Encoding, Refusal};
 use crate::shard::COMMIT_WITHIN;
 use crate::shard::forward;
 use crate::shard::forward::transfer::transfer_time;
@@ -53,13 +54,31 @@ struct Request {
     query: Query,
 }
 
+/// What a partition says to a lease call. The greater one should get the call.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Demand {
+    /// The shard has executed the request.
+    pub(crate) is_known: bool,
+    /// The queue can deliver now, or could within the wait.
+    pub(crate) can_deliver: bool,
+}
+
+/// What a group says to its settlements of a transaction.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SettlementCheck {
+    /// The group has executed the request.
+    pub(crate) is_known: bool,
+    /// Why it would refuse them.
+    pub(crate) refusal: Option<Rejection>,
+}
+
 /// A row is the origin's method, the variant on the wire, the arguments, the answer, and the replica's code.
 macro_rules! queries {
     ($($(#[$doc:meta])* $method:ident $variant:ident($replica:ident $(, $argument:ident: $type:ty)*) -> $answer:ty $body:block)*) => {
         #[derive(Serialize, Deserialize)]
         #[allow(clippy::large_enum_variant, reason = "it is encoded at once")]
         enum Query {
-            $($variant($($type),*),)*
+            $($variant { $($argument: $type),* },)*
         }
 
         impl Requester {
@@ -67,7 +86,7 @@ macro_rules! queries {
             pub(crate) async fn $method(&self, shard: ShardId $(, $argument: $type)*) -> Result<$answer, BrokerError> {
                 match shard {
                     ShardId::ROOT => in_group::$method(self $(, $argument)*).await,
-                    _ => self.ask(shard, Query::$variant($($argument),*)).await,
+                    _ => self.ask(shard, Query::$variant { $($argument),* }).await,
                 }
             })*
         }
@@ -81,9 +100,9 @@ macro_rules! queries {
             })*
         }
 
-        async fn answer(replica: &Requester, query: Query) -> Result<Bytes, BrokerError> {
+        async fn answer(replica: &Requester, encoding: Encoding, query: Query) -> Result<Bytes, BrokerError> {
             match query {
-                $(Query::$variant($($argument),*) => Ok(wire::encode(&in_group::$method(replica $(, $argument)*).await?)),)*
+                $(Query::$variant { $($argument),* } => Ok(encoding.encode(&in_group::$method(replica $(, $argument)*).await?)),)*
             }
         }
     };
@@ -94,8 +113,9 @@ queries! {
     /// Returns once the shard has the definitions.
     query_defined Defined(_replica) -> () {}
 
-    query_summary Summary(replica, scope: Scope) -> ShardSummary {
-        replica.summarize(&scope).await?
+    #[expect(dead_code, reason = "only the last release asks it")]
+    query_floor_summary Summary(replica, scope: Scope) -> floor::Summary {
+        replica.summarize(&scope).await?.into()
     }
 
     query_obstacles Obstacles(replica, queue: QueueName) -> Vec<Obstacle> {
@@ -126,11 +146,11 @@ queries! {
         replica.undo_in_group(id, queue, redrive, from).await?
     }
 
-    /// Whether the shard has executed a request, and whether the queue can deliver now or within `wait`.
-    query_demand Demand(replica, queue: QueueName, id: Option<RequestId>, wait: Millis) -> (bool, bool) {
+    query_demand Demand(replica, queue: QueueName, id: Option<RequestId>, wait: Millis) -> Demand {
         let is_known = replica.member().read_state(|state| id.is_some_and(|id| state.knows_request(id))).await?;
         let wait = Duration::from_millis(wait.0).min(QUERY_WAIT_MAX);
-        (is_known, is_known || replica.shard().wait_for(wait, |state| state.can_deliver(&queue)).await)
+        let can_deliver = is_known || replica.shard().wait_for(wait, |state| state.can_deliver(&queue)).await;
+        Demand { is_known, can_deliver }
     }
 
     /// None if the message is gone.
@@ -182,7 +202,7 @@ queries! {
         replica.read_properties(heads).await
     }
 
-    query_unroutable Unroutable(replica) -> Vec<Dropped> {
+    query_floor_unroutable Unroutable(replica) -> Vec<Dropped> {
         let observers = &replica.shard().observers;
         observers.unroutable.current(observers.meter.now())
     }
@@ -211,22 +231,17 @@ queries! {
         replica.member().read_state(|state| is_new(state).then(|| state.partition_use(queue))).await?
     }
 
-    /// Whether the group has executed a request, and why it would refuse these settlements of a transaction.
-    query_refusal Refusal(replica, id: Option<RequestId>, numbered: Vec<(usize, Settlement)>) -> (bool, Option<Rejection>) {
+    query_refusal Refusal(replica, id: Option<RequestId>, numbered: Vec<(usize, Settlement)>) -> SettlementCheck {
         let is_known = |state: &StateMachine| id.is_some_and(|id| state.knows_request(id));
-        replica.member().read_state(|state| (is_known(state), state.refusal_of_settlements(&numbered))).await?
+        replica.member().read_state(|state| SettlementCheck { is_known: is_known(state), refusal: state.refusal_of_settlements(&numbered) }).await?
     }
 
     query_inventory Inventory(replica, copy: u64, from: Option<QueueId>) -> Inventory {
         replica.member().read_state(|state| state.inventory(copy, from)).await?
     }
 
-    /// `query_summary`, with the counts of replaced messages that are not 0.
-    query_summary_and_replaced SummaryAndReplaced(replica, scope: Scope) -> (ShardSummary, BTreeMap<QueueId, u64>) {
-        let summary = replica.summarize(&scope).await?;
-        let replaced = summary.queues.iter().map(|(id, queue)| (*id, queue.counts.replaced));
-        let replaced = replaced.filter(|(_, count)| *count > 0).collect();
-        (summary, replaced)
+    query_floor_summary_and_replaced SummaryAndReplaced(replica, scope: Scope) -> (floor::Summary, BTreeMap<QueueId, u64>) {
+        floor::with_replaced(replica.summarize(&scope).await?)
     }
 
     /// As `query_lags`, with how close retention is.
@@ -234,28 +249,38 @@ queries! {
         let now = replica.shard().observers.meter.now();
         replica.member().read_state(|state| offsets.iter().map(|offset| state.stream_backlog(queue, *offset, now)).collect()).await?
     }
+
+    /// Only for [`read_summary`](Self::read_summary).
+    query_summary WholeSummary(replica, scope: Scope) -> ShardSummary {
+        replica.summarize(&scope).await?
+    }
 }
 
 impl Requester {
     /// Retries across a change of leader, for the time of an election.
     async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
-        let is_write = matches!(query, Query::Redrive(..) | Query::Undo(..));
+        let is_write = matches!(query, Query::Redrive { .. } | Query::Undo { .. });
+        // Names would add to the bytes of each message that is delivered or moved.
+        let encoding = match query {
+            Query::Content { .. } | Query::Chunks { .. } | Query::Export { .. } => Encoding::Positional,
+            _ => self.groups().encoding(),
+        };
         let extension = match query {
-            Query::Page(..)
-            | Query::Message(..)
-            | Query::Content(..)
-            | Query::Properties(..)
-            | Query::Chunks(..)
-            | Query::Export(..) => transfer_time(CONTENT_BYTES_MAX as usize),
+            Query::Page { .. }
+            | Query::Message { .. }
+            | Query::Content { .. }
+            | Query::Properties { .. }
+            | Query::Chunks { .. }
+            | Query::Export { .. } => transfer_time(CONTENT_BYTES_MAX as usize),
             _ => Duration::ZERO,
         };
         let caller = Caller::clone(self.caller());
-        let request = wire::encode(&Request {
+        let request = encoding.encode(&Request {
             caller,
             revision: self.groups().revision_of(shard),
             query,
         });
-        wire::decode(&self.send_query(shard, request, is_write, extension).await?)
+        encoding.decode(&self.send_query(shard, encoding, request, is_write, extension).await?)
     }
 
     /// `extension` is the time for contents in a response from another node.
@@ -263,6 +288,7 @@ impl Requester {
     fn send_query(
         &self,
         shard: ShardId,
+        encoding: Encoding,
         request: Bytes,
         is_write: bool,
         extension: Duration,
@@ -280,10 +306,10 @@ impl Requester {
                 let deadline = self.shard().deadline() + if is_local { Duration::ZERO } else { extension };
                 let call = async {
                     if is_local {
-                        return Some(serve_query(self.groups(), shard, &request).await);
+                        return Some(serve_query(self.groups(), shard, encoding, &request).await);
                     }
                     let (mut client, message) =
-                        self.groups().call_node(leader, shard, request.clone()).ok()?;
+                        self.groups().call_node(leader, shard, encoding, request.clone()).ok()?;
                     // Discarded: the query is repeated, and then fails.
                     Some(client.query(message).await.ok()?.into_inner().payload)
                 };
@@ -294,7 +320,7 @@ impl Requester {
                     () = tokio::time::sleep_until(deadline) => None,
                 };
                 match response
-                    .map(|payload| wire::decode::<Result<Bytes, Refusal>>(&payload))
+                    .map(|payload| encoding.decode::<Result<Bytes, Refusal>>(&payload))
                     .transpose()?
                 {
                     Some(Ok(answer)) => return Ok(answer),
@@ -317,6 +343,7 @@ impl Requester {
 pub(crate) fn serve_query<'a>(
     groups: &'a RaftGroups,
     shard: ShardId,
+    encoding: Encoding,
     request: &'a [u8],
 ) -> BoxFuture<'a, Bytes> {
     let serve = async move || {
@@ -324,14 +351,14 @@ pub(crate) fn serve_query<'a>(
             caller,
             revision,
             query,
-        } = wire::decode(request)?;
+        } = encoding.decode(request)?;
         let replica = Requester::for_peer(groups, caller).in_replica(shard);
         let replica = replica
             .filter(|replica| replica.shard().is_leading())
             .ok_or(BrokerError::NoLeader)?;
-        let answered = replica.on_own_thread(|replica| async move {
+        let answered = replica.on_own_thread(move |replica| async move {
             replica.member().wait_for_definitions(revision).await?;
-            answer(&replica, query).await
+            answer(&replica, encoding, query).await
         });
         answered.await
     };
@@ -345,6 +372,6 @@ pub(crate) fn serve_query<'a>(
             groups.root().catch_up_if_possible().await;
             answer = serve().await;
         }
-        wire::encode(&answer.map_err(Refusal::from))
+        encoding.encode(&answer.map_err(Refusal::from))
     })
 }

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use quorate_core::browse::Obstacle;
 use quorate_core::ids::{ExchangeName, QueueId, QueueName, ShardId};
-use quorate_core::{MachineVersion, Oldest, QueueCounts};
+use quorate_core::{Oldest, QueueCounts};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::Requester;
 use crate::common::error::BrokerError;
-use crate::shard::stats::{Dropped, PAGE_SIZE, QueueFinding, Rates, Traffic};
+use crate::groups::wire::Encoding;
+use crate::shard::stats::{Dropped, PAGE_SIZE, PeriodTraffic, QueueFinding, Rates};
 
 /// What to read of a shard.
 #[derive(Clone, Serialize, Deserialize)]
@@ -27,14 +28,12 @@ pub(crate) enum Scope {
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct ShardSummary {
     pub(crate) queues: BTreeMap<QueueId, QueueSummary>,
-    /// Received, unroutable and duplicate messages.
-    pub(crate) exchanges: BTreeMap<ExchangeName, [u64; 3]>,
+    pub(crate) exchanges: BTreeMap<ExchangeName, ExchangeSummary>,
     pub(crate) findings: Vec<QueueFinding>,
     /// The last period of the meter that has ended, and its traffic.
     pub(crate) period: u64,
-    pub(crate) traffic: BTreeMap<QueueId, Traffic>,
-    /// From a query of its own, which release 0.3.0 does not have.
-    #[serde(skip)]
+    pub(crate) traffic: PeriodTraffic,
+    /// What the exchanges have dropped lately.
     pub(crate) unroutable: Vec<Dropped>,
     /// It includes a read of all queues.
     #[serde(skip)]
@@ -49,6 +48,8 @@ pub(crate) struct QueueSummary {
     /// The log index of the read. Concurrent reads may arrive in any order.
     pub(crate) index: u64,
     pub(crate) counts: QueueCounts,
+    /// The count of replaced messages, which the encoding of `counts` leaves out.
+    pub(crate) replaced: u64,
     pub(crate) oldest: Oldest,
     pub(crate) active_consumer: Option<String>,
     pub(crate) free_consumers: u64,
@@ -59,16 +60,27 @@ pub(crate) struct QueueSummary {
     pub(crate) read_at: Instant,
 }
 
+/// The messages that an exchange has routed in one shard.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ExchangeSummary {
+    pub(crate) received: u64,
+    pub(crate) unroutable: u64,
+    pub(crate) duplicates: u64,
+}
+
 impl Requester {
-    /// Reads a shard, with the counts that release 0.5.0 does not send.
+    /// Reads a shard.
     pub(crate) async fn read_summary(
         &self,
         shard: ShardId,
         scope: Scope,
     ) -> Result<ShardSummary, BrokerError> {
-        let (mut summary, replaced) = self.query_summary_and_replaced(shard, scope).await?;
-        for (id, queue) in &mut summary.queues {
-            queue.counts.replaced = replaced.get(id).copied().unwrap_or(0);
+        let mut summary = match self.groups().encoding() {
+            Encoding::Named => self.query_summary(shard, scope).await?,
+            Encoding::Positional => self.read_floor_summary(shard, scope).await?,
+        };
+        for queue in summary.queues.values_mut() {
+            queue.counts.replaced = queue.replaced;
         }
         Ok(summary)
     }
@@ -87,6 +99,7 @@ impl Requester {
                     let read = QueueSummary {
                         index: state.index(),
                         counts: queue.counts,
+                        replaced: queue.counts.replaced,
                         oldest: queue.oldest,
                         active_consumer: queue.active_consumer,
                         free_consumers: state.demand(&queue.name).unwrap_or_default().consumers,
@@ -107,14 +120,20 @@ impl Requester {
             let exchanges = self
                 .consensus()
                 .with_state(|state| state.exchange_counts(None, usize::MAX));
-            let counts = exchanges
-                .into_iter()
-                .map(|it| (it.name, [it.received, it.unroutable, it.duplicates]));
+            let counts = exchanges.into_iter().map(|exchange| {
+                let counts = ExchangeSummary {
+                    received: exchange.received,
+                    unroutable: exchange.unroutable,
+                    duplicates: exchange.duplicates,
+                };
+                (exchange.name, counts)
+            });
             summary.exchanges = counts.collect();
         }
         if matches!(scope, Scope::All) {
             summary.findings = self.shard().survey().await;
             (summary.period, summary.traffic) = meter.last_period();
+            summary.unroutable = self.shard().observers.unroutable.current(meter.now());
         }
         Ok(summary)
     }

@@ -39,8 +39,8 @@ impl Requester {
             self.query_refusal(shard, id, numbers.into_iter().zip(settlements).collect())
         });
         let refusal = match try_join_all(asked).await {
-            Ok(answers) if answers.iter().any(|(is_retry, _)| *is_retry) => None,
-            Ok(answers) => (answers.into_iter()).find_map(|(_, refusal)| refusal.map(BrokerError::from)),
+            Ok(answers) if answers.iter().any(|answer| answer.is_known) => None,
+            Ok(answers) => (answers.into_iter()).find_map(|answer| answer.refusal.map(BrokerError::from)),
             Err(error) => Some(error),
         };
         let Some(refusal) = refusal else {

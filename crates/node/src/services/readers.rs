@@ -207,7 +207,7 @@ mod tests {
 
     /// Nodes of two releases exchange these bytes during an upgrade.
     #[test]
-    fn a_reader_has_the_bytes_of_release_0_5_0() {
+    fn a_reader_has_the_bytes_of_the_last_release() {
         let reader = ReaderInfo {
             name: "reader".to_owned(),
             node: NodeId(1),

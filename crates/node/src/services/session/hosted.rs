@@ -279,7 +279,7 @@ async fn open(
     }
     let (mut client, first) = requester
         .groups()
-        .call_node(host, shard, wire::encode(&caller))
+        .call_node(host, shard, wire::Encoding::Positional, wire::encode(&caller))
         .ok()?;
     let requests = stream::iter([first]).chain(requests.map(|()| wire::message(bytes::Bytes::new())));
     let call: futures_util::future::BoxFuture<'_, _> = Box::pin(client.host_session(requests.boxed()));

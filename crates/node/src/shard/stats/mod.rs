@@ -37,7 +37,7 @@ pub(crate) use self::flow::Flow;
 pub use self::history::Sample;
 pub(crate) use self::history::{History, zeros};
 pub(crate) use self::progress::Progress;
-pub(crate) use self::rates::{Meter, Rates, Traffic};
+pub(crate) use self::rates::{Meter, PeriodTraffic, Rates, Traffic};
 pub use self::series::Range;
 pub(crate) use self::unroutable::{Dropped, Unroutable};
 use super::Shard;
@@ -54,7 +54,7 @@ pub(crate) async fn follow_progress(shard: Arc<Shard>) {
         let traffic = shard.next_period(&mut period).await;
         let now = observers.meter.now();
         let record = |queue: QueueProbe<'_>| {
-            let traffic = traffic.get(&queue.id()).copied().unwrap_or_default();
+            let traffic = traffic.queues.get(&queue.id()).copied().unwrap_or_default();
             observers.progress.lock().record(now, queue, &traffic);
         };
         shard.probe_queues(record).await;
@@ -66,7 +66,7 @@ pub(crate) async fn follow_progress(shard: Arc<Shard>) {
 impl Shard {
     /// Waits for the end of a period after `period`, advances that, and returns its traffic. A period in which this member's
     /// state is stale is skipped.
-    pub(crate) async fn next_period(&self, period: &mut u64) -> BTreeMap<QueueId, Traffic> {
+    pub(crate) async fn next_period(&self, period: &mut u64) -> PeriodTraffic {
         let meter = &self.observers.meter;
         loop {
             tokio::time::sleep(meter.rest_of_period() + SAMPLE_DELAY).await;

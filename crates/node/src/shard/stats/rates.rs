@@ -19,9 +19,6 @@ use serde::{Deserialize, Serialize};
 pub(crate) const PERIOD_MS: u64 = 5_000;
 /// Most queues that are counted in one period.
 const QUEUES_MAX: usize = 100_000;
-/// The key under which a period's traffic has the dropped unroutable messages, as `delivered`. [`Traffic`] is a format
-/// between nodes and cannot get a field, and release 0.3.0 adds all other fields of this entry to its totals.
-const UNROUTABLE: QueueId = QueueId(u64::MAX);
 
 /// Messages per second, over the last 5 to 10 seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -48,6 +45,14 @@ pub(crate) struct Traffic {
     pub(crate) left: u32,
 }
 
+/// The messages of one period.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct PeriodTraffic {
+    pub(crate) queues: BTreeMap<QueueId, Traffic>,
+    /// The messages that no queue took.
+    pub(crate) unroutable: u32,
+}
+
 #[derive(Default)]
 pub(crate) struct Meter(Mutex<Periods>);
 
@@ -56,7 +61,7 @@ struct Periods {
     /// The cluster time of the last entry, and when it was applied. An idle cluster writes no entries.
     last: Option<(Timestamp, Instant)>,
     /// By period number, for two periods at most.
-    counts: BTreeMap<u64, BTreeMap<QueueId, Traffic>>,
+    counts: BTreeMap<u64, PeriodTraffic>,
 }
 
 impl Rates {
@@ -80,12 +85,16 @@ impl Rates {
     }
 }
 
-impl Traffic {
-    /// The messages that no queue took, from the traffic of all queues in a period.
-    pub(crate) fn unroutable(period: &BTreeMap<QueueId, Self>) -> u32 {
-        period.get(&UNROUTABLE).map_or(0, |it| it.delivered)
+impl PeriodTraffic {
+    pub(crate) fn add(&mut self, other: &Self) {
+        for (queue, more) in &other.queues {
+            self.queues.entry(*queue).or_default().add(more);
+        }
+        self.unroutable += other.unroutable;
     }
+}
 
+impl Traffic {
     pub(crate) fn add(&mut self, other: &Self) {
         self.published += other.published;
         self.delivered += other.delivered;
@@ -100,11 +109,11 @@ impl Meter {
         let (mut periods, number) = (self.0.lock(), at.0 / PERIOD_MS);
         periods.last = Some((at, Instant::now()));
         periods.counts.retain(|known, _| known + 1 >= number);
-        let queues = periods.counts.entry(number).or_default();
+        let PeriodTraffic { queues, unroutable } = periods.counts.entry(number).or_default();
         for run in events.chunk_by(|one, next| one.queue == next.queue) {
             // Such a run has the id of an exchange, which has no other events.
             if matches!(run[0].change, Change::Unroutable { .. }) {
-                queues.entry(UNROUTABLE).or_default().delivered += run.len() as u32;
+                *unroutable += run.len() as u32;
             }
             if queues.len() >= QUEUES_MAX && !queues.contains_key(&run[0].queue) {
                 continue;
@@ -142,7 +151,7 @@ impl Meter {
     }
 
     /// The number and the traffic of the last period that has ended.
-    pub(crate) fn last_period(&self) -> (u64, BTreeMap<QueueId, Traffic>) {
+    pub(crate) fn last_period(&self) -> (u64, PeriodTraffic) {
         let periods = self.0.lock();
         let number = (periods.time_ms(Instant::now()) / PERIOD_MS).saturating_sub(1);
         (number, periods.counts.get(&number).cloned().unwrap_or_default())
@@ -159,7 +168,7 @@ impl Periods {
         let now_ms = self.time_ms(now);
         let seconds = (PERIOD_MS + now_ms % PERIOD_MS) as f64 / 1e3;
         let recent = [(now_ms / PERIOD_MS).saturating_sub(1), now_ms / PERIOD_MS]
-            .map(|number| self.counts.get(&number)?.get(&queue));
+            .map(|number| self.counts.get(&number)?.queues.get(&queue));
         let rate = |count: fn(&Traffic) -> u32| {
             f64::from(recent.into_iter().flatten().map(count).sum::<u32>()) / seconds
         };
