@@ -4,6 +4,7 @@ mod handle;
 mod mutants;
 mod startup;
 mod status;
+mod tasks;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

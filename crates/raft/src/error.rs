@@ -24,7 +24,7 @@ pub enum StartError {
     Open(#[from] quorate_storage::OpenError),
     /// A running member, named here, does not support [the floor](MachineVersion::FLOOR) of machine versions.
     #[error(
-        "node {0} is running, and does not support machine version {floor}; this node's data is unchanged. Either stop all \
+        "node {0} is running, and does not support machine version {floor}; this node can still go back. Either stop all \
          nodes and start them with this release, or first upgrade all nodes to the release before it, without \
          --machine-version-max",
         floor = MachineVersion::FLOOR

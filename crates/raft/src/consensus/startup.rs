@@ -1,53 +1,41 @@
-//! Starts a node: opens the store, starts openraft and the peer listener, and spawns the background tasks.
+//! Starts a node: opens the store, and starts openraft and the peer listener.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::BoxFuture;
-use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::RaftLogStorage as _;
 use parking_lot::Mutex;
 use quorate_core::ids::ShardId;
-use quorate_mutants::mutant;
 use quorate_proto::internal::peer_server::PeerServer;
 use quorate_storage::{Store, restore};
 use tokio::sync::watch;
 use tonic::service::Routes;
-use tracing::Instrument as _;
 
+use super::tasks::Tasks;
 use super::{Consensus, Inner};
-use crate::bootstrap::{Bootstrap, SeenPeers};
-use crate::compaction;
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, PING_WITHIN, raft_config};
 use crate::contact::Contact;
 use crate::contents::Reader;
-use crate::error::{Failure, StartError};
-use crate::failover;
-use crate::health::{self, Progress};
+use crate::error::StartError;
+use crate::health::Progress;
 use crate::identity::{ClusterId, Identity};
-use crate::leadership::{self, Leadership};
 use crate::log_end::LogEnd;
 use crate::log_store::{LogStore, contents_of};
-use crate::long_apply::Watchdog;
 use crate::membership::Membership;
-use crate::monitor::{self, Findings};
 use crate::network::client::Network;
 use crate::network::groups::Groups;
 use crate::network::pool::Pool;
 use crate::network::server::PeerService;
 use crate::network::traffic::Traffic;
 use crate::recovery::Recovery;
-use crate::second_cluster::{SecondCluster, call_silent_members};
 use crate::snapshot::Receiver;
 use crate::state_machine::{MachineAdapter, Observer};
-use crate::transition::begin_in_older_cluster;
 use crate::transport::Listener;
 use crate::types::{Member, Raft};
 use crate::versions::Versions;
@@ -161,112 +149,59 @@ impl Consensus {
         peer_addr: SocketAddr,
         mut groups: Groups,
     ) -> Result<Self, StartError> {
-        let (raft_config, is_root) = (raft_config(&config)?, config.shard == ShardId::ROOT);
+        let raft_config = raft_config(&config)?;
         let member = Member {
             name: config.name.clone(),
             client_address: config.client_address.clone(),
             peer_address: advertised(&config, peer_addr)?,
         };
-
-        let (dir, options) = (config.data_dir.clone(), config.storage.clone());
-        let store = Arc::new(open(dir, options).await?);
-        let machine = MachineAdapter::new(store.identity().node_id, Arc::clone(&store), observer);
-        #[cfg(feature = "simulation")]
-        if let Some(disk) = &config.storage.disk {
-            machine.shared().simulated_disk.get_or_init(|| disk.clone());
-        }
-        if is_root {
-            groups.revisions = Arc::clone(&machine.shared().revisions);
-        }
-        if let Some(recovery) = &config.recovery {
-            Box::pin(recovery.run(&machine, &member, &config)).await?;
-        }
-        let identity = Arc::new(Identity::new(
-            Arc::clone(&store),
-            config.shard,
-            member,
-            is_root && !config.peers.is_empty(),
-        ));
-        let node_id = identity.node_id;
-        let pool = Pool::new(&config);
+        let machine = open_machine(&config, observer, &member).await?;
         let shared = machine.shared();
-        let log = LogStore::new(store.log.clone());
+        if config.shard == ShardId::ROOT {
+            groups.revisions = Arc::clone(&shared.revisions);
+        }
+        let log = LogStore::new(shared.store.log.clone());
         let (appended, election_hold) = (log.appended(), log.election_hold.clone());
         let progress = Progress::new(log.reads.clone());
-        let contact = Arc::new(Contact::new(config.election_timeout_max));
-        let network = Network::new(
-            Arc::clone(&identity),
-            pool.clone(),
-            Arc::clone(&shared),
-            election_hold.clone(),
-            Arc::clone(&contact),
-            &groups,
-        );
-        let raft = Box::pin(openraft::Raft::new(node_id, raft_config, network, log, machine))
-            .await
-            .map(Raft::new)
-            .map_err(|error| match store.disk_space() {
-                // openraft keeps only the text of the cause.
-                Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
-                _ => StartError::Raft(error.to_string()),
-            })?;
-        crate::recovery::replace_superseded_id(&identity, &shared).await?;
+        let membership = start_raft(&config, raft_config, member, log, machine, &groups).await?;
         tracing::info!(
-            node = node_id,
-            incarnation = identity.incarnation.0,
+            node = membership.identity.node_id,
+            incarnation = membership.identity.incarnation.0,
             peers = %peer_addr,
-            cluster = identity.cluster().map(tracing::field::display),
+            cluster = membership.identity.cluster().map(tracing::field::display),
             "consensus is running"
         );
 
-        let seen = Arc::new(Mutex::new(SeenPeers::default()));
-        let membership = Membership {
-            raft: raft.clone(),
-            identity: Arc::clone(&identity),
-            pool: pool.clone(),
-            state: Arc::clone(&shared),
-            versions: Arc::new(Versions::new(config.machine_version_max)),
-            groups: groups.clone(),
-            clock: config.clock.clone(),
-            contact: Arc::clone(&contact),
-            requires_login: is_root && config.requires_login,
-            has_default_name: config.has_default_name,
-        };
-        let check = health::Check::new(membership.clone(), progress.clone(), election_hold.clone());
+        let tasks = Tasks::new(election_hold);
         let service = PeerService {
-            identity: Arc::clone(&identity),
-            raft: raft.clone(),
-            seen: Arc::clone(&seen),
-            election_hold,
+            identity: Arc::clone(&membership.identity),
+            raft: membership.raft.clone(),
+            seen: Arc::clone(&tasks.seen),
+            election_hold: tasks.election_hold.clone(),
             receiver: Receiver::new(Arc::clone(&shared), config.snapshot_stall),
             membership: membership.clone(),
             state: Arc::clone(&shared),
             machine_version_max: config.machine_version_max,
         };
         groups.insert(config.shard, service);
-        let (leadership_in, leadership) = watch::channel(Leadership::default());
-        let (divergence_in, divergence) = watch::channel(None);
-        let (findings_in, findings) = watch::channel(Findings::default());
-
         let inner = Arc::new(Inner {
-            identity: Arc::clone(&identity),
-            store: Arc::clone(&store),
-            raft: raft.clone(),
+            identity: Arc::clone(&membership.identity),
+            store: Arc::clone(&shared.store),
+            raft: membership.raft.clone(),
             shared: Arc::clone(&shared),
-            pool: pool.clone(),
-            membership: membership.clone(),
-            leadership,
+            pool: membership.pool.clone(),
+            membership,
+            leadership: tasks.leadership.subscribe(),
             appended,
-            divergence,
-            findings: findings.clone(),
+            divergence: tasks.divergence.subscribe(),
+            findings: tasks.findings.subscribe(),
             progress: progress.clone(),
             peer_addr,
             started: tokio::time::Instant::now(),
             disk: Arc::default(),
             leader_changes: Arc::default(),
-            contents: Reader::new(Arc::clone(&store), progress.reads, {
-                let shared = Arc::clone(&shared);
-                move || shared.applied().map_or(0, |id| id.index)
+            contents: Reader::new(Arc::clone(&shared.store), progress.reads, move || {
+                shared.applied().map_or(0, |id| id.index)
             }),
             failure: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
@@ -274,96 +209,79 @@ impl Consensus {
             stop_serving: watch::Sender::new(false),
             tasks: Mutex::default(),
             server: Mutex::default(),
-            config: config.clone(),
+            config,
         });
-        let watchdog = Watchdog {
-            applying: shared.applying.clone(),
-            raft: raft.clone(),
-            identity: Arc::downgrade(&identity),
-            pool: pool.clone(),
-            config: config.clone(),
-        };
-        let monitor = monitor::run(
-            membership.clone(),
-            config.peers.clone(),
-            SecondCluster::new(Arc::clone(&seen)),
-            findings_in,
-            divergence_in,
-        );
-        let mut forked = shared.forked.subscribe();
-        let bootstrap = Bootstrap {
-            identity,
-            raft: raft.clone(),
-            pool: pool.clone(),
-            seen,
-            state: Arc::clone(&shared),
-            config: config.clone(),
-        };
-        let lease = config.election_timeout_max;
-        *inner.tasks.lock() = vec![
-            spawn(leadership::run(
-                raft.clone(),
-                Arc::clone(&shared),
-                Arc::clone(&contact),
-                membership.groups.links.clone(),
-                leadership_in,
-                Arc::clone(&inner.leader_changes),
-            )),
-            spawn(failover::run(raft.clone(), contact, pool, config.clone())),
-            spawn(compaction::run(membership.clone(), config)),
-            spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
-            spawn(fail_with(Arc::downgrade(&inner), async {
-                Some(Failure::Version(monitor.await))
-            })),
-            spawn(fail_with(Arc::downgrade(&inner), async move {
-                forked.wait_for(Option::is_some).await.ok()?.clone()
-            })),
-            spawn(membership.clone().finish_changes()),
-            spawn(watch_failures(Arc::downgrade(&inner))),
-            spawn(watch_removal(Arc::downgrade(&inner))),
-            spawn(check.run(move || findings.borrow().behind.is_some())),
-        ];
-        if is_root {
-            let lenient = Pool::lenient(&inner.config);
-            if let Some(transition) = inner.config.transport.transition().cloned() {
-                let listed = inner.config.peers.clone();
-                let begin = begin_in_older_cluster(membership.clone(), listed, lenient.clone(), transition);
-                inner.tasks.lock().push(spawn(begin));
-            }
-            if let Some(lenient) = lenient.clone() {
-                let call = call_silent_members(membership.clone(), lenient, inner.findings.clone());
-                inner.tasks.lock().push(spawn(call));
-            }
-            inner.tasks.lock().push(spawn(bootstrap.run()));
-            // Only one heartbeat is in flight, so a lease lasts two round trips.
-            let probes = health::probes::run(membership.clone(), lease / 2);
-            inner.tasks.lock().push(spawn(probes));
-            inner
-                .tasks
-                .lock()
-                .push(spawn(membership.clone().tell_superseded(lenient)));
-            membership.ask_standbys().await;
-            let superseded = membership.state.forked.borrow().clone();
-            if let Some(failure) = superseded {
-                inner.fail(failure);
-            }
-        }
-        if store.log.blocks() {
-            inner.tasks.lock().push(spawn(watchdog.run()));
-        }
-        let failing = Arc::downgrade(&inner);
-        store.log.on_failure(move |error| {
-            if let Some(inner) = failing.upgrade() {
-                inner.fail(Failure::Storage(error.to_string()));
-            }
-        });
+        tasks.spawn(&inner).await;
         Ok(Self { inner: inner.into() })
     }
 }
 
-/// The log lines of a replica's tasks name its shard.
-fn spawn(task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(task.in_current_span())
+/// Opens the store, and runs the recovery that the settings ask for.
+async fn open_machine(
+    config: &Config,
+    observer: Arc<dyn Observer>,
+    member: &Member,
+) -> Result<MachineAdapter, StartError> {
+    let store = Arc::new(open(config.data_dir.clone(), config.storage.clone()).await?);
+    let machine = MachineAdapter::new(store.identity().node_id, store, observer);
+    #[cfg(feature = "simulation")]
+    if let Some(disk) = &config.storage.disk {
+        machine.shared().simulated_disk.get_or_init(|| disk.clone());
+    }
+    if let Some(recovery) = &config.recovery {
+        Box::pin(recovery.run(&machine, member, config)).await?;
+    }
+    Ok(machine)
+}
+
+/// Starts openraft, which replays the log as far as it is known to be committed.
+async fn start_raft(
+    config: &Config,
+    raft_config: Arc<openraft::Config>,
+    member: Member,
+    log: LogStore,
+    machine: MachineAdapter,
+    groups: &Groups,
+) -> Result<Membership, StartError> {
+    let (state, is_root) = (machine.shared(), config.shard == ShardId::ROOT);
+    let has_peers = is_root && !config.peers.is_empty();
+    let identity = Arc::new(Identity::new(Arc::clone(&state.store), config.shard, member, has_peers));
+    let pool = Pool::new(config);
+    let contact = Arc::new(Contact::new(config.election_timeout_max));
+    let network = Network::new(
+        Arc::clone(&identity),
+        pool.clone(),
+        Arc::clone(&state),
+        log.election_hold.clone(),
+        Arc::clone(&contact),
+        groups,
+    );
+    let raft = Box::pin(openraft::Raft::new(identity.node_id, raft_config, network, log, machine))
+        .await
+        .map(Raft::new)
+        .map_err(|error| match state.store.disk_space() {
+            // openraft keeps only the text of the cause.
+            Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
+            _ => StartError::Raft(error.to_string()),
+        })?;
+    crate::recovery::replace_superseded_id(&identity, &state).await?;
+    let membership = Membership {
+        raft,
+        identity,
+        pool,
+        state,
+        versions: Arc::new(Versions::new(config.machine_version_max)),
+        groups: groups.clone(),
+        clock: config.clock.clone(),
+        contact,
+        requires_login: is_root && config.requires_login,
+        has_default_name: config.has_default_name,
+    };
+    if is_root && let Err(error) = membership.check_members_reach_floor().await {
+        let _ = membership.raft.shutdown().await;
+        return Err(error);
+    }
+    Ok(membership)
 }
 
 /// Opens the store on the blocking pool, or inline on a simulated disk.
@@ -431,51 +349,5 @@ async fn serve(listener: Listener, service: Groups, extra: Routes, mut stopped: 
         .await;
     if let Err(error) = served {
         tracing::error!(%error, "the peer listener ended");
-    }
-}
-
-/// Fails the node if openraft's core stops on its own.
-async fn watch_failures(inner: std::sync::Weak<Inner>) {
-    // The server metrics close with the core, but unlike the others they do not change with every entry.
-    let Some(mut metrics) = inner.upgrade().map(|inner| inner.raft.server_metrics()) else {
-        return;
-    };
-    while metrics.changed().await.is_ok() {}
-    if let Some(inner) = inner.upgrade() {
-        let state = inner.raft.metrics().borrow_watched().running_state.clone();
-        inner.fail(inner.kind_of(state.err()));
-    }
-}
-
-/// Stops the node when a watcher finds a reason.
-async fn fail_with(inner: std::sync::Weak<Inner>, watcher: impl Future<Output = Option<Failure>>) {
-    if let Some(failure) = watcher.await
-        && let Some(inner) = inner.upgrade()
-    {
-        inner.fail(failure);
-    }
-}
-
-/// Fails the node once the cluster has removed it.
-async fn watch_removal(inner: std::sync::Weak<Inner>) {
-    /// Time for a removed leader to replicate the commit of its removal.
-    const LINGER: Duration = Duration::from_secs(1);
-    if mutant!("removed-node-serves") {
-        return;
-    }
-    let Some((mut removed, membership)) = inner
-        .upgrade()
-        .map(|inner| (inner.shared.removed(), inner.membership.clone()))
-    else {
-        return;
-    };
-    tokio::select! {
-        applied = removed.wait_for(|removed| *removed) => if applied.is_err() { return },
-        () = membership.removed_elsewhere() => {}
-    }
-    tokio::time::sleep(LINGER).await;
-    if let Some(inner) = inner.upgrade() {
-        inner.shared.set_removed(true);
-        inner.fail(Failure::Removed);
     }
 }
