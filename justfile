@@ -196,10 +196,10 @@ cron-oracle SEED="1" COUNT="20000":
 fuzz SECONDS="600" *TARGETS:
     cargo test --workspace --test fuzz -- {{SECONDS}} {{TARGETS}}
 
-# A rolling upgrade from each release or from COMMITS, and its commands against this build
-upgrade *COMMITS:
+# A rolling upgrade from the last release, and its commands against this build
+upgrade:
     cargo test --workspace --no-run
-    .ci/upgrade {{COMMITS}}
+    .ci/upgrade
 
 # Builds an archive, a Debian package, the Helm chart and their checksums, in target/packages or DIR
 dist *DIR:
@@ -249,6 +249,6 @@ deny:
 ci:
     bash .ci/run
 
-# The long tier on the release build, further suites, older releases, rustdoc, instruction counts, Helm (needs root)
+# The long tier on the release build, further suites, upgrades, rustdoc, instruction counts, Helm (needs root)
 release-check:
     .ci/release-check

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 
 use crate::amqp::{self, AmqpCluster, table, text};
 use crate::placements;
-use crate::upgrade::{HOLD, NEWEST, wait_for_version};
+use crate::upgrade::{NEWEST, wait_for_version};
 
 /// Fields of the recorded answers that change with the log or with time.
 const NOT_STORED: [&str; 4] = ["read_index", "in_per_second", "out_per_second", "drain_ms"];
@@ -42,37 +42,27 @@ async fn a_sled_directory_of_version_2_opens_with_its_users_and_amqp_messages() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sled_directory_is_raised_to_format_7_with_version_3_and_keeps_the_bodies_of_both_formats()
--> Result<()> {
+async fn a_sled_directory_is_raised_to_format_7_and_takes_bodies_of_every_size() -> Result<()> {
     let sample = Sample::named("format-6/sled")?;
     sample.unpack("data.tar.gz", 0)?;
-    let builder = sample.builder().setting_of(0, HOLD, "2");
-    let mut cluster = AmqpCluster::of(builder, 1).await?;
+    let mut cluster = AmqpCluster::of(sample.builder(), 1).await?;
     let identity = cluster.nodes.node_dir(0).join("IDENTITY");
     let has_format = |line: &str| fs::read_to_string(&identity).is_ok_and(|text| text.contains(line));
     // Format 7 keeps the first under its key, the second in a slot, and the third in a file.
-    let bodies = |letter: &str| [100, 10_000, 1_000_000].map(|len| letter.repeat(len));
+    let bodies = [100, 10_000, 1_000_000].map(|len| "7".repeat(len));
 
-    let (_connection, channel) = cluster.channel(0).await?;
     program::run(&cluster.nodes, &["queue", "declare", "sizes"])?.exits(0)?;
-    for body in bodies("6") {
-        amqp::publish(&channel, "sizes", &body, table([])).await?;
-    }
-    assert!(has_format("format 6\n"), "0.2.0 must still open it");
-
-    cluster.nodes.set_setting(0, HOLD, NEWEST.to_string());
-    cluster.nodes.restart(0).await?;
     let is_raised = async || has_format("format 7\n").then_some(());
     cluster.nodes.wait_until("format 7", is_raised).await?;
     let (_connection, channel) = cluster.channel(0).await?;
-    for body in bodies("7") {
-        amqp::publish(&channel, "sizes", &body, table([])).await?;
+    for body in &bodies {
+        amqp::publish(&channel, "sizes", body, table([])).await?;
     }
 
     cluster.nodes.restart(0).await?;
     cluster.nodes.ready().await?;
     let (_connection, channel) = cluster.channel(0).await?;
-    for body in [bodies("6"), bodies("7")].concat() {
+    for body in bodies {
         let got = channel.basic_get("sizes".into(), BasicGetOptions { no_ack: true });
         let data = got.await?.context("a message is missing")?.delivery.data;
         ensure!(

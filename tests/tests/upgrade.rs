@@ -1,6 +1,6 @@
-//! Releases upgrade in place: a cluster changes its nodes one at a time. `released_data` opens their stored data.
+//! The last release upgrades in place: a cluster changes its nodes one at a time. `released_data` opens the stored data of all.
 //!
-//! The ignored tests need a released binary. `just upgrade` builds each release with `.ci/released` and runs them.
+//! The ignored tests need its binary. `just upgrade` builds it with `.ci/released` and runs them.
 
 mod secret;
 mod streams;
@@ -16,6 +16,7 @@ use quorate_tests::{alive, faults, program, seed};
 use self::streams::Streams;
 use crate::placements::{self, load::Load};
 
+pub(crate) const FLOOR: u32 = 6;
 pub(crate) const NEWEST: u32 = 7;
 pub(crate) const HOLD: &str = "machine-version-max";
 
@@ -34,13 +35,18 @@ async fn a_new_cluster_starts_at_the_newest_version() -> Result<()> {
 #[ignore = "long"]
 async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<()> {
     let builder = small_snapshots(3)
-        .setting_of(1, HOLD, "1")
-        .setting_of(2, HOLD, "1");
+        .setting_of(1, HOLD, FLOOR.to_string())
+        .setting_of(2, HOLD, FLOOR.to_string());
     let mut trial = Trial::on(builder.start().await?, seed("the_version_waits")).await?;
     trial.progress().await?;
-    wait_for_log(&trial.cluster, "node node-2 (", "supports versions up to 1").await?;
+    wait_for_log(
+        &trial.cluster,
+        "node node-2 (",
+        &format!("supports versions up to {FLOOR}"),
+    )
+    .await?;
     let status = program::run(&trial.cluster, &["cluster", "status"])?.exits(0)?;
-    let line = format!("{} supports versions up to 1", trial.cluster.endpoint(2));
+    let line = format!("{} supports versions up to {FLOOR}", trial.cluster.endpoint(2));
     assert!(status.output.contains(&line), "{}", status.output);
 
     // Node 1 is the last one that is held back when it stops.
@@ -50,7 +56,7 @@ async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<
     cluster.ready().await?;
     cluster.kill(1).await?;
     wait_for_log(cluster, "node node-1 (", "does not answer").await?;
-    assert_eq!(versions(cluster).await, [1, 1]);
+    assert_eq!(versions(cluster).await, [FLOOR; 2]);
 
     cluster.set_setting(1, HOLD, NEWEST.to_string());
     cluster.restart(1).await?;
@@ -62,23 +68,77 @@ async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn a_shard_keeps_the_version_of_the_root_that_another_node_holds_back() -> Result<()> {
-    let mut cluster = Cluster::builder(4).setting_of(3, HOLD, "3").start().await?;
-    wait_for_version(&cluster, 3).await?;
+    let mut cluster = Cluster::builder(4)
+        .setting_of(3, HOLD, FLOOR.to_string())
+        .start()
+        .await?;
+    wait_for_version(&cluster, FLOOR).await?;
     let client = placements::place(&cluster, "placed", 4).await?;
     placements::spread(&client, "placed", 1).await?;
-    wait_for_log(&cluster, "stays in force", "the root has version 3").await?;
+    wait_for_log(
+        &cluster,
+        "stays in force",
+        &format!("the root has version {FLOOR}"),
+    )
+    .await?;
 
     // One of the shards has no replica on node 3, and its nodes can still be rolled back.
-    cluster.set_setting(0, HOLD, "3");
+    cluster.set_setting(0, HOLD, FLOOR.to_string());
     cluster.restart(0).await?;
     cluster.ready().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_SKIPPED"]
+async fn a_cluster_that_skips_a_release_upgrades_only_by_a_full_stop() -> Result<()> {
+    let old =
+        std::env::var_os("QUORATE_BIN_SKIPPED").context("QUORATE_BIN_SKIPPED must name an older binary")?;
+    let (old, new) = (PathBuf::from(old), program::path()?);
+    let mut cluster = Cluster::builder(3).binary(&old).start().await?;
+    let run_old =
+        |cluster: &Cluster, arguments| program::of(&old, &cluster.endpoints().join(","), arguments)?.exits(0);
+    run_old(&cluster, &["queue", "declare", "jobs"])?;
+    run_old(&cluster, &["publish", "jobs", "--count", "10"])?;
+
+    cluster.set_binary(0, &new);
+    let refused = cluster.restart(0).await.expect_err("older members run");
+    assert!(refused.to_string().contains("exit status: 2"), "{refused}");
+    assert!(fs::read_to_string(cluster.log_file(0))?.contains("stop all nodes"));
+    cluster.set_binary(0, &old);
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+
+    for node in 0..3 {
+        cluster.kill(node).await?;
+    }
+    for node in 0..2 {
+        cluster.set_binary(node, &new);
+        cluster.restart(node).await?;
+    }
+    let has_floor = async || (versions(&cluster).await == [FLOOR; 2]).then_some(());
+    cluster.wait_until("the floor", has_floor).await?;
+    ensure!(cluster.client().await?.describe_queue("jobs").await?.counts.ready == 10);
+
+    // The node that was left behind stops on its old binary, and joins on the new one.
+    let stopped = match cluster.restart(2).await {
+        Ok(()) => cluster.wait_exit(2).await?.to_string(),
+        Err(error) => error.to_string(),
+    };
+    assert!(stopped.contains("exit status: 11"), "{stopped}");
+    cluster.set_binary(2, &new);
+    cluster.restart(2).await?;
+    wait_for_version(&cluster, NEWEST).await?;
+    alive::serves(&cluster.client().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_too_old_is_not_added() -> Result<()> {
-    let mut cluster = Cluster::builder(3).setting_of(3, HOLD, "1").start().await?;
+    let mut cluster = Cluster::builder(3)
+        .setting_of(3, HOLD, FLOOR.to_string())
+        .start()
+        .await?;
     let spare = cluster.start_spare().await?;
-    is_refused_as_too_old(&cluster, spare, 1).await
+    is_refused_as_too_old(&cluster, spare, FLOOR).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,11 +148,6 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
     let cluster = small_snapshots(3).binary(&old).start().await?;
     let mut trial = Trial::on(cluster, seed("the_released_binary_is_upgraded")).await?;
     trial.progress().await?;
-    let version = trial
-        .cluster
-        .details(trial.cluster.leader().await?)
-        .await?
-        .machine_version;
     let mut streams = Streams::declare(&trial.cluster).await?;
     for (node, binary) in [
         (0, &new),
@@ -104,7 +159,7 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
         (0, &new),
     ] {
         trial.progress().await?;
-        wait_for_version(&trial.cluster, version).await?;
+        wait_for_version(&trial.cluster, FLOOR).await?;
         ensure!(trial.cluster.terminate(node).await?.success());
         trial.cluster.set_binary(node, binary);
         trial.restart_together(&[node]).await?;
@@ -119,13 +174,8 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
     let client = placements::place(&cluster, "placed", 2).await?;
     placements::spread(&client, "placed", 8).await?;
 
-    if version == NEWEST {
-        // The version was not raised, so a rollback stays possible.
-        return Ok(());
-    }
-
     let spare = cluster.start_spare().await?;
-    is_refused_as_too_old(&cluster, spare, version).await?;
+    is_refused_as_too_old(&cluster, spare, 1).await?;
 
     // Too late for a rollback: the old binary refuses the data, and the new one still opens it.
     program::run(&cluster, &["cluster", "snapshot", &cluster.endpoint(0)])?.exits(0)?;
@@ -146,10 +196,6 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
 async fn a_cluster_with_the_released_binary_serves_placed_queues_through_kills_and_moves() -> Result<()> {
     let (old, new) = (released()?, program::path()?);
     let mut cluster = small_snapshots(3).binary(&old).start().await?;
-    if cluster.details(cluster.leader().await?).await?.machine_version < 3 {
-        eprintln!("this release has no placements");
-        return Ok(());
-    }
     let client = placements::place(&cluster, "orders", 3).await?;
     let mut load = Load::native(&client, "orders").await?;
     let mut streams = Streams::declare(&cluster).await?;
@@ -278,14 +324,12 @@ async fn run_released_commands(cluster: &Cluster) -> Result<()> {
     run("cluster transfer-leader", 0, "lead")?;
     run("consume jobs --count 100", 0, "")?;
     run("queue show jobs --json", 0, r#""acked":101"#)?;
-    if program::of(&old, "", &["read", "--help"])?.code == 0 {
-        run("queue declare feed --type stream --placement root", 0, "feed")?;
-        run("publish feed --count 3", 0, "3")?;
-        run("queue trim feed --before 1", 0, "feed")?;
-        run("read feed --count 1 --json", 0, r#""offset":1"#)?;
-        run("replay feed --to jobs", 0, "2")?;
-        run("issuer list", 0, "")?;
-    }
+    run("queue declare feed --type stream --placement root", 0, "feed")?;
+    run("publish feed --count 3", 0, "3")?;
+    run("queue trim feed --before 1", 0, "feed")?;
+    run("read feed --count 1 --json", 0, r#""offset":1"#)?;
+    run("replay feed --to jobs", 0, "2")?;
+    run("issuer list", 0, "")?;
     run("queue delete jobs", 0, "jobs").map(drop)
 }
 
@@ -294,12 +338,12 @@ fn released() -> Result<PathBuf> {
     Ok(path.into())
 }
 
-async fn is_refused_as_too_old(cluster: &Cluster, spare: usize, version: u32) -> Result<()> {
+async fn is_refused_as_too_old(cluster: &Cluster, spare: usize, oldest: u32) -> Result<()> {
     let address = format!("127.0.0.1:{}", cluster.ports(spare).peer);
     let told = program::run(cluster, &["cluster", "add", &address])?.exits(1)?;
     assert!(
         told.error
-            .contains(&format!("supports machine versions 1 to {version}")),
+            .contains(&format!("supports machine versions {oldest} to {FLOOR}")),
         "{told:?}"
     );
     assert_eq!(cluster.status(cluster.leader().await?).await?.members.len(), 3);

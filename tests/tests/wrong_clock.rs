@@ -11,7 +11,6 @@ use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
 use crate::placements::{nodes_of, place, plan_without, recover, settled};
 use crate::sites::add_standby;
-use crate::upgrade::HOLD;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -79,17 +78,8 @@ async fn a_leader_whose_clock_is_a_year_ahead_ends_nothing_early() -> Result<()>
 
 #[tokio::test]
 async fn a_shard_that_a_node_with_a_wrong_clock_founds_delivers_nothing_early() -> Result<()> {
-    found_shards_with_a_wrong_clock(Cluster::builder(3)).await
-}
-
-#[tokio::test]
-async fn a_shard_that_is_founded_during_an_upgrade_ignores_a_wrong_clock_too() -> Result<()> {
-    found_shards_with_a_wrong_clock(Cluster::builder(3).setting(HOLD, "3")).await
-}
-
-async fn found_shards_with_a_wrong_clock(builder: Builder) -> Result<()> {
     let clock = WrongClock::build()?;
-    let cluster = clock.ahead(builder, 2, YEAR)?.start().await?;
+    let cluster = clock.ahead(Cluster::builder(3), 2, YEAR)?.start().await?;
     // Each node founds one shard.
     let client = place(&cluster, "jobs", 3).await?;
     let tomorrow_ms = wall_ms()? + 24 * 3_600_000;

@@ -104,7 +104,8 @@ pub mod types {
     pub use quorate_core::issuer::{Claim, Issuer, IssuerSettings};
     pub use quorate_core::limits::{
         ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, EXTRA_KEYS_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX,
-        PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX, UNLIMITED_CREDIT,
+        PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
+        UNLIMITED_CREDIT,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;

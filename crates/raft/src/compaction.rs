@@ -232,7 +232,10 @@ fn excess_bytes_max(shared: &Shared, config: &Config, written_at: Instant) -> u6
 /// Writes a snapshot that includes at least everything applied so far, and returns its index.
 pub(crate) async fn write(raft: &Raft, shared: &Shared) -> Result<u64, String> {
     if shared.is_below_floor() {
-        return Err("this node has no data of the current release yet; wait until the cluster has a leader".to_owned());
+        return Err(
+            "this node has no data of the current release yet; wait until the cluster has a leader"
+                .to_owned(),
+        );
     }
     let wanted = shared.applied().map_or(0, |id| id.index);
     let mut metrics = raft.data_metrics();

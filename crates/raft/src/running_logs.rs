@@ -92,26 +92,30 @@ impl Membership {
 
     /// Of the root: asks these members.
     pub(crate) async fn running_logs(&self, shard: ShardId, nodes: &[NodeId]) -> RunningLogs {
-        let logs = self.ask_replicas(shard, nodes).await.into_iter().filter_map(|answer| {
-            let (hello, node) = (answer.hello, answer.node);
-            let log = hello.log?;
-            let last = log.last.unwrap_or_default();
-            let running = RunningLog {
-                end: LogEnd {
-                    cluster: hello.cluster_id[..].try_into().ok(),
-                    term: last.term,
-                    index: last.index,
-                },
-                term: log.term,
-                is_leading: log.leading,
-                applied_at: (log.applied_at_ms != 0).then_some(Timestamp(log.applied_at_ms)),
-                id: hello.node.map_or(0, |it| it.node_id),
-                voter_sets: (log.voter_sets.into_iter())
-                    .map(|it| it.ids.into_iter().collect())
-                    .collect(),
-            };
-            Some((node, running))
-        });
+        let logs = self
+            .ask_replicas(shard, nodes)
+            .await
+            .into_iter()
+            .filter_map(|answer| {
+                let (hello, node) = (answer.hello, answer.node);
+                let log = hello.log?;
+                let last = log.last.unwrap_or_default();
+                let running = RunningLog {
+                    end: LogEnd {
+                        cluster: hello.cluster_id[..].try_into().ok(),
+                        term: last.term,
+                        index: last.index,
+                    },
+                    term: log.term,
+                    is_leading: log.leading,
+                    applied_at: (log.applied_at_ms != 0).then_some(Timestamp(log.applied_at_ms)),
+                    id: hello.node.map_or(0, |it| it.node_id),
+                    voter_sets: (log.voter_sets.into_iter())
+                        .map(|it| it.ids.into_iter().collect())
+                        .collect(),
+                };
+                Some((node, running))
+            });
         RunningLogs(logs.collect())
     }
 }

@@ -49,7 +49,7 @@ impl Membership {
     pub(crate) fn version_max(&self) -> MachineVersion {
         match self.identity.shard {
             ShardId::ROOT => self.versions.own_max,
-            _ => (self.groups.root_version()).clamp(MachineVersion::FLOOR, self.versions.own_max),
+            _ => (self.groups.root_version().max(MachineVersion::FLOOR)).min(self.versions.own_max),
         }
     }
 
@@ -100,7 +100,10 @@ impl Membership {
         }
         let is_older = |hello: &wire::HelloResponse| *supported(hello).end() < MachineVersion::FLOOR;
         let peers = self.survey().await.peers;
-        match peers.iter().find(|peer| peer.hello.as_ref().is_some_and(is_older)) {
+        match peers
+            .iter()
+            .find(|peer| peer.hello.as_ref().is_some_and(is_older))
+        {
             Some(peer) => Err(StartError::OlderMember(peer.label())),
             None => Ok(()),
         }

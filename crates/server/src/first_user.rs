@@ -12,8 +12,7 @@ use std::time::Duration;
 use quorate_node::access::check_user_name;
 use quorate_node::broker::{IssuerRequest, SetupStep};
 use quorate_node::types::{
-    DEFAULT_QUEUE_TYPE, GUEST, IssuerName, LoginRule, Permissions, Role, Secret, UserName,
-    VhostName,
+    DEFAULT_QUEUE_TYPE, GUEST, IssuerName, LoginRule, Permissions, Role, Secret, UserName, VhostName,
 };
 use quorate_node::{Broker, BrokerError, Reason};
 use tokio::task::JoinHandle;

@@ -79,7 +79,7 @@ def test_unknown_rates_are_not_shown_as_zero(cluster: Cluster, page: Dashboard) 
     cluster.cli("exchange", "declare", "orders", "--kind=fanout")
     page.open("/")
     page.wait_for("Nodes")
-    # The connections of the first node have no rates, as in release 0.3.0, and the management API is refused.
+    # The connections of the first node have no rates, and the management API is refused.
     page.browser.execute_script("""
         const send = fetch;
         window.fetch = async (url, options) => {

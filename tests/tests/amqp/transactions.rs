@@ -9,7 +9,6 @@ use quorate_test_cluster::Cluster;
 
 use super::{AmqpCluster, consume, declare, next, publish, send, table, text};
 use crate::placements::place;
-use crate::upgrade::HOLD;
 
 async fn transactional(connection: &Connection) -> Result<Channel> {
     let channel = connection.create_channel().await?;
@@ -96,38 +95,8 @@ async fn a_large_transaction_that_is_refused_leaves_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transaction_beyond_the_limits_of_a_publish_commits() -> Result<()> {
-    commit_large_transactions(AmqpCluster::start(1).await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_large_transaction_commits_during_an_upgrade() -> Result<()> {
-    commit_large_transactions(AmqpCluster::of(Cluster::builder(1).setting(HOLD, "5"), 1).await?).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long"]
-async fn a_transaction_in_parts_is_not_reported_as_refused_after_its_first_part() -> Result<()> {
-    let cluster = AmqpCluster::of(Cluster::builder(1).setting(HOLD, "5"), 1).await?;
-    let (connection, channel) = cluster.channel(0).await?;
-    let arguments = [
-        ("x-max-length", AMQPValue::LongInt(4_099)),
-        ("x-overflow", text("reject-publish")),
-    ];
-    declare(&channel, "mails", table(arguments)).await?;
-    let worker = transactional(&connection).await?;
-    for _ in 0..4_100 {
-        send(&worker, "mails", "").await?;
-    }
-    let failure = worker.tx_commit().await.err().context("it has committed")?;
-    ensure!(
-        failure.to_string().contains("the outcome is unknown"),
-        "{failure}"
-    );
-    Ok(())
-}
-
-async fn commit_large_transactions(cluster: AmqpCluster) -> Result<()> {
     const COUNT: u64 = 4_100;
+    let cluster = AmqpCluster::start(1).await?;
     let (connection, _) = cluster.channel(0).await?;
     let (channel, client) = (connection.create_channel().await?, cluster.nodes.client().await?);
     declare(&channel, "small", table([])).await?;

@@ -19,7 +19,6 @@ use self::raw::{
 use crate::amqp::{AmqpCluster, PATIENCE};
 use crate::placements::queue_moves::{TARGETS, create_targets, move_queue};
 use crate::placements::{place, spread};
-use crate::upgrade::{HOLD, NEWEST};
 
 const QUEUE: &str = "orders";
 
@@ -132,21 +131,6 @@ async fn dispositions_are_read_while_a_disk_alarm_blocks_publishes() -> Result<(
     assert_eq!(connection.credit(sender), 0);
     assert_eq!(counts(&client).await?, [0, 0, 2]);
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn it_is_refused_until_machine_version_6_is_in_force() -> Result<()> {
-    let mut cluster = AmqpCluster::of(Cluster::builder(1).setting_of(0, HOLD, "5"), 1).await?;
-    cluster.channel(0).await.context("AMQP 0-9-1")?;
-    let error = connect(&cluster).await.err().context("it was served")?;
-    let refusal: Refusal = error.downcast()?;
-    assert_eq!(refusal.condition, "amqp:not-allowed");
-    assert!(refusal.text.contains("machine version 6"), "{refusal}");
-
-    cluster.nodes.set_setting(0, HOLD, NEWEST.to_string());
-    cluster.nodes.restart(0).await?;
-    let is_served = async || connect(&cluster).await.map(drop);
-    cluster.nodes.wait_until_ok("a connection", is_served).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

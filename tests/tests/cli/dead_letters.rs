@@ -265,25 +265,6 @@ async fn a_group_is_redriven_and_undone_without_other_copies() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn machine_version_2_refuses_a_copy_that_it_cannot_name() -> Result<()> {
-    let cluster = Cluster::builder(1)
-        .setting_of(0, "machine-version-max", "2")
-        .start()
-        .await?;
-    fail_in_two_queues(&cluster)?;
-    assert_eq!(
-        refused(&cluster, "redrive failed --origin pay")?["reason"],
-        "UPGRADE_PENDING"
-    );
-    assert_eq!(
-        one(&cluster, "redrive failed --origin mail --max 1")?["queues"],
-        json!(["mail"])
-    );
-    assert_eq!(one(&cluster, "redrive failed")?["redriven"], 3);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_redrive_drops_no_message_and_names_those_that_stay() -> Result<()> {
     let cluster = Cluster::start(1).await?;
     one(&cluster, "queue declare failed")?;

@@ -1,4 +1,4 @@
-//! Queue settings that need machine version 2.
+//! Queue settings.
 
 use anyhow::{Result, ensure};
 use quorate_test_cluster::Cluster;

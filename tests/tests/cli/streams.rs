@@ -199,11 +199,8 @@ async fn a_named_reader_that_is_interrupted_while_it_stores_its_offset_fails() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn machine_version_4_takes_the_settings_that_it_shows_and_refuses_streams() -> Result<()> {
-    let cluster = Cluster::builder(1)
-        .setting_of(0, "machine-version-max", "4")
-        .start()
-        .await?;
+async fn a_queue_takes_the_settings_that_it_shows() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
     let client = cluster.client().await?;
     client.declare_queue("jobs").send().await?;
     let settings = client.queue_details("jobs").await?.settings;
@@ -219,13 +216,6 @@ async fn machine_version_4_takes_the_settings_that_it_shows_and_refuses_streams(
             .settings(settings.clone())
             .send()
             .await?;
-    }
-    for line in [
-        "queue declare events --type stream",
-        "queue update jobs --keep-acked 1h --keep-bytes 1MiB",
-    ] {
-        let refusal = refused(&cluster, line)?;
-        ensure!(refusal["reason"] == "UPGRADE_PENDING", "{refusal}");
     }
     Ok(())
 }

@@ -25,7 +25,7 @@ async fn is_whole(cluster: &Cluster) -> Result<u64> {
     Ok(count)
 }
 
-async fn start_released(secrets: &Secrets, is_open: bool) -> Result<Option<Cluster>> {
+async fn start_released(secrets: &Secrets, is_open: bool) -> Result<Cluster> {
     let mut builder = secrets.on_a_network(3)?.binary(released()?);
     for node in 0..3 {
         builder = builder.env_of(node, "QUORATE_AUTO_JOIN", "true");
@@ -34,21 +34,16 @@ async fn start_released(secrets: &Secrets, is_open: bool) -> Result<Option<Clust
         }
     }
     let cluster = builder.start().await?;
-    if !cluster.details(0).await?.version.starts_with("0.6.") {
-        return Ok(None);
-    }
     wait_for_version(&cluster, 6).await?;
     cluster.client().await?.declare_queue("jobs").send().await?;
-    Ok(Some(cluster))
+    Ok(cluster)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QUORATE_BIN_OLD"]
 async fn the_released_binary_stays_a_member_until_all_have_the_same_secret() -> Result<()> {
     let (old, new, secrets) = (released()?, program::path()?, Secrets::new()?);
-    let Some(mut cluster) = start_released(&secrets, true).await? else {
-        return Ok(());
-    };
+    let mut cluster = start_released(&secrets, true).await?;
     // The first upgraded node has lost its disk.
     cluster.kill(0).await?;
     cluster.wipe(0)?;
@@ -94,9 +89,7 @@ async fn the_released_binary_stays_a_member_until_all_have_the_same_secret() -> 
 #[ignore = "needs QUORATE_BIN_OLD"]
 async fn the_clients_of_the_released_binary_are_not_locked_out_unasked() -> Result<()> {
     let (new, secrets) = (program::path()?, Secrets::new()?);
-    let Some(mut cluster) = start_released(&secrets, false).await? else {
-        return Ok(());
-    };
+    let mut cluster = start_released(&secrets, false).await?;
     cluster.set_binary(0, &new);
     for has_new_disk in [false, true] {
         if has_new_disk {
@@ -135,9 +128,7 @@ async fn the_clients_of_the_released_binary_are_not_locked_out_unasked() -> Resu
 #[ignore = "needs QUORATE_BIN_OLD"]
 async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open() -> Result<()> {
     let (new, secrets) = (program::path()?, Secrets::new()?);
-    let Some(mut cluster) = start_released(&secrets, true).await? else {
-        return Ok(());
-    };
+    let mut cluster = start_released(&secrets, true).await?;
     let anonymous = cluster.client().await?;
     anonymous.add_user("app", Some("s3cret"), Role::User).await?;
     let backup = secrets.file(0).with_extension("backup").display().to_string();
@@ -209,9 +200,6 @@ async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open()
 async fn a_user_of_the_released_binary_is_not_locked_out_unasked_on_loopback() -> Result<()> {
     let new = program::path()?;
     let mut cluster = Cluster::builder(3).binary(released()?).start().await?;
-    if !cluster.details(0).await?.version.starts_with("0.6.") {
-        return Ok(());
-    }
     cluster
         .client()
         .await?
@@ -239,9 +227,6 @@ async fn a_user_of_the_released_binary_is_not_locked_out_unasked_on_loopback() -
 async fn a_start_that_exits_refuses_no_occurrence_of_the_released_binary() -> Result<()> {
     let (old, new, secrets) = (released()?, program::path()?, Secrets::new()?);
     let mut cluster = secrets.on_a_network(1)?.binary(&old).start().await?;
-    if !cluster.details(0).await?.version.starts_with("0.6.") {
-        return Ok(());
-    }
     wait_for_version(&cluster, 6).await?;
     let client = cluster.client().await?;
     client.declare_queue("jobs").send().await?;

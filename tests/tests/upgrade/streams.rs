@@ -1,4 +1,4 @@
-//! Carries streams, a history and an issuer through an upgrade. With a release before 0.5.0, it does nothing.
+//! Carries streams, a history and an issuer through an upgrade.
 
 use anyhow::{Result, ensure};
 use quorate_client::IssuerSettings;
@@ -15,27 +15,23 @@ const ROUND_MESSAGES: usize = 40;
 const BODY_BYTES: usize = 7_000;
 
 pub(super) struct Streams {
-    /// Every command logs in with it. None if the release has no issuers.
-    token: Option<String>,
+    /// Every command logs in with it.
+    token: String,
     rounds: usize,
 }
 
 impl Streams {
     pub(super) async fn declare(cluster: &Cluster) -> Result<Self> {
-        let mut streams = Self {
-            token: None,
-            rounds: 0,
-        };
-        if cluster.details(cluster.leader().await?).await?.machine_version < 5 {
-            return Ok(streams);
-        }
         let (client, key) = (cluster.client().await?, Key::new("main")?);
         let mut issuer = IssuerSettings::default();
         issuer.audience = AUDIENCE.to_owned();
         issuer.keys.insert(key.id.clone(), key.public_pem.clone());
         client.set_issuer("corp", issuer, false).await?;
         let claims = json!({ "aud": AUDIENCE, "sub": "ann", "scope": ALL_SCOPES, "exp": after(HOUR) });
-        streams.token = Some(key.sign(&claims));
+        let mut streams = Self {
+            token: key.sign(&claims),
+            rounds: 0,
+        };
 
         client.cluster().create_placement("one", 1).await?;
         placements::settled(cluster).await?;
@@ -53,9 +49,6 @@ impl Streams {
 
     /// Adds a round of messages to each stream and to the history, and reads all rounds of the streams.
     pub(super) fn append_and_read(&mut self, cluster: &Cluster) -> Result<()> {
-        if self.token.is_none() {
-            return Ok(());
-        }
         let messages = format!("--count {ROUND_MESSAGES} --body {}", body(self.rounds));
         for queue in STREAMS.into_iter().chain(["kept"]) {
             self.run(cluster, &format!("publish {queue} {messages}"))?;
@@ -68,9 +61,6 @@ impl Streams {
     }
 
     pub(super) fn finish(mut self, cluster: &Cluster) -> Result<()> {
-        if self.token.is_none() {
-            return Ok(());
-        }
         self.append_and_read(cluster)?;
         self.run(cluster, "replay kept --to replayed")?;
         self.has_all_rounds(cluster, "replayed")
@@ -88,7 +78,7 @@ impl Streams {
     }
 
     fn run(&self, cluster: &Cluster, command: &str) -> Result<String> {
-        let login = self.token.iter().flat_map(|token| ["--api-token", token]);
+        let login = ["--api-token", &self.token];
         let arguments = Vec::from_iter(command.split(' ').chain(login).chain(["--timeout", "60s"]));
         Ok(program::run(cluster, &arguments)?.exits(0)?.output)
     }

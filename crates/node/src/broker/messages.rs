@@ -206,7 +206,11 @@ impl Broker {
         operation: Operation,
     ) -> Answered<Vec<Result<MessageId, Rejection>>> {
         check_count("messages", messages.len())?;
-        let command = Command::Operate { queue, messages, operation };
+        let command = Command::Operate {
+            queue,
+            messages,
+            operation,
+        };
         match self.propose(id, command).await? {
             (position, Reply::Operated { results, .. }) => Ok((position, results)),
             (_, other) => Err(unexpected(&other)),

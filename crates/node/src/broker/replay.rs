@@ -216,9 +216,7 @@ impl Broker {
         let targets = self
             .groups()
             .known_groups_of(replay.to.as_ref().unwrap_or(&replay.queue));
-        if targets != self.groups().known_groups_of(&replay.queue)
-            && !replay.is_dry_run
-        {
+        if targets != self.groups().known_groups_of(&replay.queue) && !replay.is_dry_run {
             partitions = partitions.repeat(targets.len());
         }
         Ok(ReplayCursor {

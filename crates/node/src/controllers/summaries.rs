@@ -304,7 +304,11 @@ impl Summaries {
     }
 
     /// Adds the received, unroutable and duplicate messages of an exchange's partitions, as last read.
-    pub(crate) fn add_exchange_counts(&self, name: &ExchangeName, [received, unroutable, duplicates]: [&mut u64; 3]) {
+    pub(crate) fn add_exchange_counts(
+        &self,
+        name: &ExchangeName,
+        [received, unroutable, duplicates]: [&mut u64; 3],
+    ) {
         let summaries = self.by_shard.lock();
         for part in summaries.values().filter_map(|shard| shard.exchanges.get(name)) {
             *received += part.received;

@@ -11,9 +11,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_core::ids::ShardId;
 use quorate_raft::Backup;
 
-use super::wire::Encoding;
 use super::RaftGroups;
 use super::member::Member;
+use super::wire::Encoding;
 use crate::common::error::BrokerError;
 
 type Parts = BoxStream<'static, io::Result<Bytes>>;

@@ -17,10 +17,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::RaftGroups;
 use super::dirs::{Dir, Dirs, Log};
 use super::member::Member;
 use super::room::Room;
-use super::RaftGroups;
 use super::wire::Encoding;
 use crate::common::error::BrokerError;
 use crate::common::wait;
@@ -116,7 +116,11 @@ pub(crate) async fn send_reports(groups: RaftGroups) {
                 let (mut client, message) = groups.call_node(node, ShardId::ROOT, encoding, payload).ok()?;
                 // Discarded: the next report follows within a second.
                 groups
-                    .receive_report(node, encoding, &client.report(message).await.ok()?.get_ref().payload)
+                    .receive_report(
+                        node,
+                        encoding,
+                        &client.report(message).await.ok()?.get_ref().payload,
+                    )
                     .ok()
             }));
         }
@@ -304,7 +308,12 @@ impl RaftGroups {
     }
 
     /// Takes another node's report, and returns this node's last one.
-    pub(crate) fn receive_report(&self, node: NodeId, encoding: Encoding, payload: &[u8]) -> Result<Bytes, BrokerError> {
+    pub(crate) fn receive_report(
+        &self,
+        node: NodeId,
+        encoding: Encoding,
+        payload: &[u8],
+    ) -> Result<Bytes, BrokerError> {
         let report: NodeReport = encoding.decode(payload)?;
         let logs = report
             .dirs

@@ -17,7 +17,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 impl RaftGroups {
     /// Sends a request to the other nodes that serve clients. None stands for one that is unreachable, or does not answer in time.
-    pub(crate) async fn ask_other_nodes<T: DeserializeOwned, F: Future<Output = Result<Response<ShardMessage>, Status>>>(
+    pub(crate) async fn ask_other_nodes<
+        T: DeserializeOwned,
+        F: Future<Output = Result<Response<ShardMessage>, Status>>,
+    >(
         &self,
         request: &(impl Serialize + Sync),
         call: impl Fn(Client, ShardMessage) -> F,
@@ -29,13 +32,16 @@ impl RaftGroups {
         others.retain(|it| it.node_id != self.root().consensus.node_id() && !it.standby);
         let calls = Vec::from_iter(others.iter().map(|member| {
             let node = Some(member.node_id).filter(|it| !unreachable.contains(it))?;
-            let (client, message) = self.call_node(node, ShardId::ROOT, encoding, request.clone()).ok()?;
+            let (client, message) = self
+                .call_node(node, ShardId::ROOT, encoding, request.clone())
+                .ok()?;
             Some(tokio::time::timeout(ANSWER_WITHIN, call(client, message)))
         }));
         let mut answers = Vec::with_capacity(calls.len());
         for answer in join_all(calls.into_iter().map(OptionFuture::from)).await {
             // Discarded: None says that the node has given no answer.
-            answers.push(answer.and_then(|answer| encoding.decode(&answer.ok()?.ok()?.get_ref().payload).ok()));
+            answers
+                .push(answer.and_then(|answer| encoding.decode(&answer.ok()?.ok()?.get_ref().payload).ok()));
         }
         answers
     }

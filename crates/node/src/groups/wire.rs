@@ -106,7 +106,9 @@ impl Encoding {
 
     pub(crate) fn encode(self, value: &impl Serialize) -> Bytes {
         match self {
-            Self::Named => (rmp_serde::to_vec_named(value).expect("every payload has a form in MessagePack")).into(),
+            Self::Named => {
+                (rmp_serde::to_vec_named(value).expect("every payload has a form in MessagePack")).into()
+            }
             Self::Positional => encode(value),
         }
     }

@@ -131,9 +131,7 @@ pub(crate) async fn record_history(broker: Broker, memory_max: usize) {
             history.lock().record(period, queue.id(), &traffic, &counts);
         };
         broker.root().probe_queues(record).await;
-        history
-            .lock()
-            .record_unroutable(period, traffic.unroutable);
+        history.lock().record_unroutable(period, traffic.unroutable);
         history.lock().end_period(period, traffic.queues.values());
     }
 }

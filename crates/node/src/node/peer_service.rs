@@ -182,7 +182,11 @@ impl Forward for Service {
         let (member, sender) = self.admit(request.get_ref().envelope.as_ref())?;
         let own = member
             .groups()
-            .receive_report(sender, Encoding::of(request.get_ref()), &request.get_ref().payload)
+            .receive_report(
+                sender,
+                Encoding::of(request.get_ref()),
+                &request.get_ref().payload,
+            )
             .map_err(|error| malformed(&error))?;
         Ok(Response::new(message(own)))
     }

@@ -280,7 +280,11 @@ impl Requester {
             revision: self.groups().revision_of(shard),
             query,
         });
-        encoding.decode(&self.send_query(shard, encoding, request, is_write, extension).await?)
+        encoding.decode(
+            &self
+                .send_query(shard, encoding, request, is_write, extension)
+                .await?,
+        )
     }
 
     /// `extension` is the time for contents in a response from another node.
@@ -308,8 +312,10 @@ impl Requester {
                     if is_local {
                         return Some(serve_query(self.groups(), shard, encoding, &request).await);
                     }
-                    let (mut client, message) =
-                        self.groups().call_node(leader, shard, encoding, request.clone()).ok()?;
+                    let (mut client, message) = self
+                        .groups()
+                        .call_node(leader, shard, encoding, request.clone())
+                        .ok()?;
                     // Discarded: the query is repeated, and then fails.
                     Some(client.query(message).await.ok()?.into_inner().payload)
                 };

@@ -76,7 +76,8 @@ use crate::common::error::BrokerError;
 pub(crate) const COMMIT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a node that [is below the floor](Shard::is_below_floor) serves no client.
-pub(crate) const BELOW_FLOOR: &str = "has the data of an older release, until a leader of this release upgrades it";
+pub(crate) const BELOW_FLOOR: &str =
+    "has the data of an older release, until a leader of this release upgrades it";
 
 pub(crate) struct Shard {
     pub(crate) consensus: Consensus,
@@ -311,7 +312,8 @@ impl Shard {
 
     /// Whether this member has applied only entries of a release before the last one. It then serves no client.
     pub(crate) fn is_below_floor(&self) -> bool {
-        (self.consensus).with_state(|state| state.index() > 0 && state.machine_version() < MachineVersion::FLOOR)
+        (self.consensus)
+            .with_state(|state| state.index() > 0 && state.machine_version() < MachineVersion::FLOOR)
     }
 
     /// Waits until the state knows this node's incarnation, so that new sessions and waiting leases are not mistaken

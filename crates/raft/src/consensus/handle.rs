@@ -449,11 +449,7 @@ impl Consensus {
 
     /// On the root: asks these nodes about the logs of their replicas of a group.
     #[inline(never)]
-    pub fn running_logs<'a>(
-        &'a self,
-        shard: ShardId,
-        nodes: &'a [NodeId],
-    ) -> BoxFuture<'a, RunningLogs> {
+    pub fn running_logs<'a>(&'a self, shard: ShardId, nodes: &'a [NodeId]) -> BoxFuture<'a, RunningLogs> {
         Box::pin(self.inner.membership.running_logs(shard, nodes))
     }
 

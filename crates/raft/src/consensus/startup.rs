@@ -245,7 +245,12 @@ async fn start_raft(
 ) -> Result<Membership, StartError> {
     let (state, is_root) = (machine.shared(), config.shard == ShardId::ROOT);
     let has_peers = is_root && !config.peers.is_empty();
-    let identity = Arc::new(Identity::new(Arc::clone(&state.store), config.shard, member, has_peers));
+    let identity = Arc::new(Identity::new(
+        Arc::clone(&state.store),
+        config.shard,
+        member,
+        has_peers,
+    ));
     let pool = Pool::new(config);
     let contact = Arc::new(Contact::new(config.election_timeout_max));
     let network = Network::new(
@@ -256,14 +261,20 @@ async fn start_raft(
         Arc::clone(&contact),
         groups,
     );
-    let raft = Box::pin(openraft::Raft::new(identity.node_id, raft_config, network, log, machine))
-        .await
-        .map(Raft::new)
-        .map_err(|error| match state.store.disk_space() {
-            // openraft keeps only the text of the cause.
-            Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
-            _ => StartError::Raft(error.to_string()),
-        })?;
+    let raft = Box::pin(openraft::Raft::new(
+        identity.node_id,
+        raft_config,
+        network,
+        log,
+        machine,
+    ))
+    .await
+    .map(Raft::new)
+    .map_err(|error| match state.store.disk_space() {
+        // openraft keeps only the text of the cause.
+        Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
+        _ => StartError::Raft(error.to_string()),
+    })?;
     crate::recovery::replace_superseded_id(&identity, &state).await?;
     let membership = Membership {
         raft,

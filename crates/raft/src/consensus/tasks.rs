@@ -87,7 +87,12 @@ impl Tasks {
             self.leadership,
             Arc::clone(&inner.leader_changes),
         ));
-        inner.spawn(failover::run(raft.clone(), Arc::clone(contact), inner.pool.clone(), config.clone()));
+        inner.spawn(failover::run(
+            raft.clone(),
+            Arc::clone(contact),
+            inner.pool.clone(),
+            config.clone(),
+        ));
         inner.spawn(compaction::run(membership.clone(), config.clone()));
         inner.spawn(compaction::measure(Arc::clone(shared), Arc::clone(&inner.disk)));
         let monitor = monitor::run(
@@ -97,7 +102,9 @@ impl Tasks {
             self.findings,
             self.divergence,
         );
-        inner.spawn(fail_with(Arc::downgrade(inner), async { Some(Failure::Version(monitor.await)) }));
+        inner.spawn(fail_with(Arc::downgrade(inner), async {
+            Some(Failure::Version(monitor.await))
+        }));
         let mut forked = shared.forked.subscribe();
         inner.spawn(fail_with(Arc::downgrade(inner), async move {
             forked.wait_for(Option::is_some).await.ok()?.clone()
@@ -119,10 +126,19 @@ async fn spawn_in_root(inner: &Inner, seen: Arc<Mutex<SeenPeers>>) {
     let lenient = Pool::lenient(config);
     if let Some(transition) = config.transport.transition().cloned() {
         let listed = config.peers.clone();
-        inner.spawn(begin_in_older_cluster(membership.clone(), listed, lenient.clone(), transition));
+        inner.spawn(begin_in_older_cluster(
+            membership.clone(),
+            listed,
+            lenient.clone(),
+            transition,
+        ));
     }
     if let Some(lenient) = lenient.clone() {
-        inner.spawn(call_silent_members(membership.clone(), lenient, inner.findings.clone()));
+        inner.spawn(call_silent_members(
+            membership.clone(),
+            lenient,
+            inner.findings.clone(),
+        ));
     }
     let bootstrap = Bootstrap {
         identity: Arc::clone(&inner.identity),
@@ -134,7 +150,10 @@ async fn spawn_in_root(inner: &Inner, seen: Arc<Mutex<SeenPeers>>) {
     };
     inner.spawn(bootstrap.run());
     // Only one heartbeat is in flight, so a lease lasts two round trips.
-    inner.spawn(health::probes::run(membership.clone(), config.election_timeout_max / 2));
+    inner.spawn(health::probes::run(
+        membership.clone(),
+        config.election_timeout_max / 2,
+    ));
     inner.spawn(membership.clone().tell_superseded(lenient));
     membership.ask_standbys().await;
     let superseded = inner.shared.forked.borrow().clone();

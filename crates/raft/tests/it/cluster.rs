@@ -149,6 +149,9 @@ impl Cluster {
             cluster.running_nodes().all(has_joined).then_some(())
         })
         .await;
+        // No group below the floor writes a snapshot.
+        let to = quorate_core::MachineVersion::FLOOR;
+        cluster.propose(&[(Command::Upgrade { to }, Vec::new())]).await;
         cluster
     }
 

@@ -39,7 +39,11 @@ struct Queue {
 
 impl Requester {
     /// Puts a summary together from the two queries that the last release has for it.
-    pub(crate) async fn read_floor_summary(&self, shard: ShardId, scope: Scope) -> Result<ShardSummary, BrokerError> {
+    pub(crate) async fn read_floor_summary(
+        &self,
+        shard: ShardId,
+        scope: Scope,
+    ) -> Result<ShardSummary, BrokerError> {
         let unroutable = match scope {
             Scope::All => self.query_floor_unroutable(shard).await?,
             Scope::Queues(_) | Scope::Exchanges => Vec::new(),
@@ -101,7 +105,10 @@ impl Summary {
             };
             (id, queue)
         });
-        let unroutable = self.traffic.remove(&UNROUTABLE).map_or(0, |traffic| traffic.delivered);
+        let unroutable = self
+            .traffic
+            .remove(&UNROUTABLE)
+            .map_or(0, |traffic| traffic.delivered);
         ShardSummary {
             queues: queues.collect(),
             exchanges: self.exchanges,

@@ -550,9 +550,7 @@ impl Session {
             _ if is_resumable && (is_replaced || requester.groups().is_draining()) => Ending::Detach,
             Ending::Close | Ending::Abort if is_lost => Ending::Interrupt,
             Ending::Abort if is_resumable && has_stalled() => Ending::Detach,
-            Ending::Abort if has_stalled() || was_evicted() || is_in_outage() => {
-                Ending::Interrupt
-            }
+            Ending::Abort if has_stalled() || was_evicted() || is_in_outage() => Ending::Interrupt,
             ending => ending,
         };
         let command = ending.command(session, epoch);
