@@ -15,6 +15,7 @@ use quorate_node::types::{Leased, QueueId, QueueName, Settlement, Token};
 use quorate_rabbitmq::amqp1::Encoded;
 use quorate_rabbitmq::table::short;
 
+use super::asked::{Asked, CREDIT_AHEAD};
 use super::connection::Connection;
 use super::error::{MESSAGE_SIZE_EXCEEDED, RESOURCE_DELETED, RESOURCE_LIMIT_EXCEEDED, refuse, violation};
 use super::frame::{self, Layer};
@@ -24,9 +25,6 @@ use crate::channel::UNACKED_MAX;
 use crate::error::Result;
 use crate::settlements::{AUTO_ACK_WITHIN, AutoAck};
 
-/// A consumer asks the broker for at most this many messages beyond those written to its socket, so one that stops reading does not take
-/// the whole queue.
-pub(super) const CREDIT_AHEAD: u32 = 512;
 /// An upper bound of the bytes of a transfer's frame before its payload.
 const TRANSFER_BYTES_MAX: usize = 64;
 
@@ -35,8 +33,7 @@ pub(super) struct Consumer {
     /// Its deliveries are sent settled, and acked for it.
     pub(super) is_settled: bool,
     message_bytes_max: Option<u64>,
-    /// The further deliveries that the broker was asked for.
-    asked: u32,
+    asked: Asked,
     /// Its deliveries that wait for the session's window, and have used no credit.
     queued: u32,
     drain: Drain,
@@ -89,7 +86,7 @@ impl Consumer {
             queue,
             is_settled,
             message_bytes_max,
-            asked: 0,
+            asked: Asked::NOTHING,
             queued: 0,
             drain: Drain::None,
             drain_number: 0,
@@ -167,17 +164,15 @@ impl Connection {
     }
 
     fn ask_broker(&mut self, id: LinkId) {
-        let wanted = self.wanted(id).min(CREDIT_AHEAD);
+        let wanted = self.wanted(id);
         let Some(consumer) = self
             .consumer(id)
             .filter(|consumer| !matches!(consumer.drain, Drain::Found) && consumer.stopping.is_none())
         else {
             return;
         };
-        // With ample credit, it asks in steps.
-        if wanted < consumer.asked || wanted > consumer.asked && consumer.asked <= CREDIT_AHEAD * 3 / 4 {
-            consumer.asked = wanted;
-            self.handle.set_link_credit(id.consumer(), wanted);
+        if let Some(credit) = consumer.asked.ask(wanted) {
+            self.handle.set_link_credit(id.consumer(), credit);
         }
     }
 
@@ -188,9 +183,8 @@ impl Connection {
             Role::Consumer(consumer) => consumer.queued,
             _ => 0,
         };
-        link.credit
-            .saturating_sub(queued)
-            .min(self.sessions[&link.session].remote_window)
+        let window = self.sessions[&link.session].outgoing.left();
+        link.credit.left().saturating_sub(queued).min(window)
     }
 
     /// Starts or answers a drain, and answers an echo. An answer follows the link's deliveries.
@@ -204,20 +198,21 @@ impl Connection {
             .iter()
             .any(|delivery| delivery.link == id);
         let is_drained = match &mut link.role {
-            Role::Consumer(consumer) if link.is_draining && link.credit > 0 => match consumer.drain {
-                Drain::None if consumer.stopping.is_none() => return self.start_drain(id),
-                Drain::None | Drain::Running { .. } => false,
-                Drain::Found => consumer.reading.as_ref().is_none_or(Reading::is_drained),
-            },
-            _ => link.is_draining,
+            Role::Consumer(consumer) if link.credit.is_draining && link.credit.left() > 0 => {
+                match consumer.drain {
+                    Drain::None if consumer.stopping.is_none() => return self.start_drain(id),
+                    Drain::None | Drain::Running { .. } => false,
+                    Drain::Found => consumer.reading.as_ref().is_none_or(Reading::is_drained),
+                }
+            }
+            _ => link.credit.is_draining,
         };
         if is_drained && is_sent {
-            link.delivery_count = link.delivery_count.wrapping_add(std::mem::take(&mut link.credit));
-            link.wants_flow = true;
+            link.credit.use_all();
             self.end_drain(id);
             self.changed.insert(id);
         }
-        if self.link(id).wants_flow && is_sent {
+        if self.link(id).credit.wants_flow && is_sent {
             self.send_flow(id);
         }
     }
@@ -230,8 +225,8 @@ impl Connection {
         consumer.drain_number += 1;
         let drain = std::mem::replace(&mut consumer.drain, Drain::None);
         if matches!(drain, Drain::Running { .. }) && !consumer.is_of_stream() {
-            // The drain may have just set the broker's credit to zero, so the next request must not be left out.
-            consumer.asked = u32::MAX;
+            // The drain may have just set the broker's credit to zero.
+            consumer.asked = Asked::Unknown;
             self.handle.end_drain(id.consumer());
         }
     }
@@ -252,7 +247,7 @@ impl Connection {
             match (end, &mut consumer.reading) {
                 (Err(fault), _) => return connection.fail_link(id, fault),
                 (Ok(Some(end)), Some(reading)) => reading.drain_to(end),
-                (Ok(_), _) => consumer.asked = 0,
+                (Ok(_), _) => consumer.asked = Asked::NOTHING,
             }
             consumer.drain = Drain::Found;
             connection.changed.insert(id);
@@ -293,7 +288,7 @@ impl Connection {
             self.withdraw(Held::Lease(leased.token));
             return Ok(());
         };
-        consumer.asked = consumer.asked.saturating_sub(1);
+        consumer.asked.use_one();
         let is_settled = consumer.is_settled;
         let needs_details = leased.redelivered || leased.dead_letter.is_some();
         let details = needs_details
@@ -331,81 +326,85 @@ impl Connection {
         self.send_queued(channel)
     }
 
+    /// Sends a session's queued deliveries, one transfer at a time, while its window is open.
     pub(super) fn send_queued(&mut self, channel: u16) -> Result<()> {
-        loop {
-            let session = self.sessions.get_mut(&channel).expect("the caller saw it");
-            let Some(delivery) = session.queued.front_mut().filter(|_| session.remote_window > 0) else {
-                return Ok(());
-            };
-            let link = self
-                .links
-                .get_mut(&delivery.link)
-                .expect("a link that ends withdraws its deliveries");
-            let (is_first, mut is_settled) = (delivery.id.is_none(), true);
-            if let Role::Consumer(consumer) = &mut link.role {
-                consumer.queued -= u32::from(is_first);
-                is_settled = consumer.is_settled;
+        while let Some(mut delivery) = self.session(channel).pop_sendable() {
+            if delivery.id.is_none() && self.use_credit(&delivery) {
+                delivery.id = Some(self.session(channel).new_delivery_id());
             }
-            // A stream or a reply is only sent with credit, which the client may have lowered since. The protocol lets those through.
-            let has_credit = !is_first || link.credit > 0 || !matches!(delivery.held, Held::Lease(_));
-            if has_credit {
-                if is_first {
-                    (link.delivery_count, link.credit) =
-                        (link.delivery_count.wrapping_add(1), link.credit.saturating_sub(1));
-                    delivery.id = Some(session.next_delivery_id);
-                    session.next_delivery_id = session.next_delivery_id.wrapping_add(1);
-                }
-                let payload = delivery.payload(self.frame_max - TRANSFER_BYTES_MAX);
-                let sent_bytes = delivery.sent_bytes + payload.iter().map(|part| part.len()).sum::<usize>();
-                let more = sent_bytes < delivery.message.bytes();
-                let transfer = transfer(link.handle, delivery.id, is_settled, more);
-                frame::put(
-                    &mut self.wire.socket.output,
-                    Layer::Amqp,
-                    channel,
-                    &transfer,
-                    &payload,
-                );
-                delivery.sent_bytes = sent_bytes;
-                (session.next_outgoing_id, session.remote_window) = (
-                    session.next_outgoing_id.wrapping_add(1),
-                    session.remote_window - 1,
-                );
-                if more {
+            if delivery.id.is_some() {
+                self.session(channel).outgoing.use_one();
+                self.put_transfer(&mut delivery);
+                if delivery.sent_bytes < delivery.message.bytes() {
+                    self.session(channel).queued.push_front(delivery);
                     continue;
                 }
             }
-            let delivery = session.queued.pop_front().expect("it was seen above");
             self.queued_bytes -= delivery.message.bytes();
             self.changed.insert(delivery.link);
-            match (delivery.id, delivery.held) {
-                (None, held) => {
+            match delivery.id {
+                Some(delivery_id) => self.settle_or_hold(delivery_id, delivery)?,
+                None => {
                     self.stop_link(delivery.link);
-                    self.withdraw(held);
+                    self.withdraw(delivery.held);
                 }
-                (Some(_), _) if session.unsettled.len() >= UNACKED_MAX => {
-                    let problem = format!("a session has {UNACKED_MAX} unsettled deliveries; settle them");
-                    return Err(violation(RESOURCE_LIMIT_EXCEEDED, problem));
-                }
-                (Some(delivery_id), held) if !is_settled => {
-                    session.unsettled.insert(delivery_id, (delivery.link, held));
-                    session.status.set_unacked(session.unsettled.len());
-                }
-                (Some(_), Held::Lease(token)) => {
-                    let delay = delivery.may_delay_ack.then_some(AUTO_ACK_WITHIN);
-                    self.settlements.auto_acks.push(
-                        &self.wire.socket,
-                        AutoAck {
-                            channel: delivery.link.0,
-                            token,
-                            delay,
-                        },
-                    );
-                }
-                (Some(_), Held::Offset(_, Some(named))) => named.settle(true),
-                (Some(_), Held::Offset(_, None) | Held::Reply) => {}
             }
         }
+        Ok(())
+    }
+
+    /// Uses link credit for the first transfer of a delivery. Returns false if the delivery must be released instead.
+    fn use_credit(&mut self, delivery: &Delivery) -> bool {
+        let link = self.link(delivery.link);
+        if let Role::Consumer(consumer) = &mut link.role {
+            consumer.queued -= 1;
+        }
+        // A stream or a reply is only sent with credit, which the client may have lowered since. The protocol lets those through.
+        let may_send = link.credit.left() > 0 || !matches!(delivery.held, Held::Lease(_));
+        if may_send {
+            link.credit.use_one();
+        }
+        may_send
+    }
+
+    /// Writes the next frame of a delivery.
+    fn put_transfer(&mut self, delivery: &mut Delivery) {
+        let link = &self.links[&delivery.link];
+        let payload = delivery.payload(self.frame_max - TRANSFER_BYTES_MAX);
+        let sent_bytes = delivery.sent_bytes + payload.iter().map(|part| part.len()).sum::<usize>();
+        let more = sent_bytes < delivery.message.bytes();
+        let transfer = transfer(link.handle, delivery.id, link.sends_settled(), more);
+        let output = &mut self.wire.socket.output;
+        frame::put(output, Layer::Amqp, link.session, &transfer, &payload);
+        delivery.sent_bytes = sent_bytes;
+    }
+
+    /// Settles a delivery that was sent settled, and holds any other for the client's disposition.
+    fn settle_or_hold(&mut self, delivery_id: u32, delivery: Delivery) -> Result<()> {
+        let link = &self.links[&delivery.link];
+        let is_settled = link.sends_settled();
+        let session = self.session(link.session);
+        if session.unsettled.len() >= UNACKED_MAX {
+            let problem = format!("a session has {UNACKED_MAX} unsettled deliveries; settle them");
+            return Err(violation(RESOURCE_LIMIT_EXCEEDED, problem));
+        }
+        match delivery.held {
+            held if !is_settled => {
+                session.unsettled.insert(delivery_id, (delivery.link, held));
+                session.status.set_unacked(session.unsettled.len());
+            }
+            Held::Lease(token) => {
+                let ack = AutoAck {
+                    channel: delivery.link.0,
+                    token,
+                    delay: delivery.may_delay_ack.then_some(AUTO_ACK_WITHIN),
+                };
+                self.settlements.auto_acks.push(&self.wire.socket, ack);
+            }
+            Held::Offset(_, Some(named)) => named.settle(true),
+            Held::Offset(_, None) | Held::Reply => {}
+        }
+        Ok(())
     }
 
     /// Releases all deliveries that the broker has granted to a link. With new credit they would overtake one that was released for the
@@ -420,7 +419,9 @@ impl Connection {
             Ok(())
         });
         if let Some(consumer) = self.consumer(id) {
-            (consumer.stopping, consumer.asked, consumer.queued) = (Some(stopping), 0, 0);
+            consumer.stopping = Some(stopping);
+            consumer.asked = Asked::NOTHING;
+            consumer.queued = 0;
         }
         self.withdraw_deliveries(id);
     }
@@ -430,7 +431,7 @@ impl Connection {
         let link = self.links.get_mut(&id).expect("the caller saw it");
         let is_by_client = matches!(link.ending, Some(Ending::ByClient { .. } | Ending::WithSession));
         if let Role::Consumer(consumer) = &mut link.role
-            && std::mem::take(&mut consumer.asked) > 0
+            && std::mem::replace(&mut consumer.asked, Asked::NOTHING) != Asked::NOTHING
         {
             // It would get them again.
             self.handle.set_link_credit(id.consumer(), 0);

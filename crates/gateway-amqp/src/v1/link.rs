@@ -20,12 +20,12 @@ use tokio::task::{AbortHandle, JoinError};
 
 use super::connection::Connection;
 use super::consume::Consumer;
+use super::credit::LinkCredit;
 use super::error::{self, HANDLE_IN_USE, RESOURCE_LIMIT_EXCEEDED, violation};
 use super::frame;
 use super::handshake::CHANNEL_MAX;
 use super::management::{self, Replies};
 use super::publish::{MESSAGE_BYTES_MAX, Publisher};
-use super::session::remaining;
 use super::terminus::{self, Terminus};
 use crate::error::{Code, Fault, Refusal, Result};
 use crate::topology::Scope;
@@ -51,12 +51,7 @@ pub(super) struct Link {
     /// Whether the node sends its messages.
     is_sender: bool,
     pub(super) role: Role,
-    pub(super) delivery_count: u32,
-    pub(super) credit: u32,
-    /// The client has asked the node to use up the credit.
-    pub(super) is_draining: bool,
-    /// The client waits for a flow.
-    pub(super) wants_flow: bool,
+    pub(super) credit: LinkCredit,
     /// Its operations, and its messages that are not answered.
     pub(super) waits: usize,
     /// The queue that ends with it.
@@ -102,6 +97,11 @@ impl Link {
     /// Whether it ends by a detach, and not with its session or its connection.
     pub(super) fn is_detached(&self) -> bool {
         matches!(self.ending, Some(Ending::ByClient { .. } | Ending::Refused(_)))
+    }
+
+    /// Whether the node's deliveries on it are sent settled. Replies always are.
+    pub(super) fn sends_settled(&self) -> bool {
+        !matches!(&self.role, Role::Consumer(consumer) if !consumer.is_settled)
     }
 }
 
@@ -187,10 +187,7 @@ impl Connection {
             handle,
             is_sender,
             role: Role::None,
-            delivery_count: attach.initial_delivery_count.filter(|_| !is_sender).unwrap_or(0),
-            credit: 0,
-            is_draining: false,
-            wants_flow: false,
+            credit: LinkCredit::new(attach.initial_delivery_count.filter(|_| !is_sender).unwrap_or(0)),
             waits: 0,
             temporary: None,
             ending: None,
@@ -237,12 +234,12 @@ impl Connection {
 
     pub(super) fn on_link_flow(&mut self, id: LinkId, flow: &Flow) {
         let link = self.link(id);
-        link.wants_flow |= flow.echo;
+        link.credit.wants_flow |= flow.echo;
         if link.is_sender {
             if let Some(credit) = flow.link_credit {
-                link.credit = remaining(credit, flow.delivery_count.unwrap_or(0), link.delivery_count);
+                link.credit.grant(credit, flow.delivery_count.unwrap_or(0));
             }
-            link.is_draining = flow.drain;
+            link.credit.is_draining = flow.drain;
             self.end_drain(id);
         }
         self.changed.insert(id);
@@ -251,21 +248,18 @@ impl Connection {
     /// Sends the state of a link.
     pub(super) fn send_flow(&mut self, id: LinkId) {
         let link = self.link(id);
-        link.wants_flow = false;
         let Link {
             session,
             handle,
-            delivery_count,
             credit,
             ..
         } = *link;
-        let drain = link.is_draining;
-        link.is_draining &= credit > 0;
+        link.credit.note_announced();
         let flow = Flow {
             handle: Some(LinkHandle(handle)),
-            delivery_count: Some(delivery_count),
-            link_credit: Some(credit),
-            drain,
+            delivery_count: Some(credit.delivery_count()),
+            link_credit: Some(credit.left()),
+            drain: credit.is_draining,
             ..self.session(session).flow()
         };
         frame::send(&mut self.wire, session, &flow);

@@ -9,19 +9,24 @@
 //! | `frame` | frames to performatives and back |
 //! | `handshake` | from the protocol header to `open` |
 //! | `connection` | the loop, and the close |
-//! | `session` | sessions and their windows |
+//! | `session` | sessions and their flows |
+//! | `window` | the counters of a session's windows |
 //! | `link` | the life of a link, and its tasks |
+//! | `credit` | the counters of a link's credit |
 //! | `terminus` | opens the source or the target of an attach |
 //! | `publish` | the transfers of publishers, and their outcomes |
-//! | `consume` | link credit, drains and deliveries |
+//! | `consume` | drains and deliveries |
+//! | `asked` | the credit that a consumer has set in the broker |
 //! | `outcome` | the dispositions of consumers |
 //! | `stream` | the consumers of streams, and their filters |
 //! | `management` | the link pairs at `/management` |
 //! | `resources` | the requests on those |
 //! | `error` | error conditions |
 
+mod asked;
 mod connection;
 mod consume;
+mod credit;
 mod error;
 mod frame;
 mod handshake;
@@ -33,6 +38,7 @@ mod resources;
 mod session;
 mod stream;
 mod terminus;
+mod window;
 
 use quorate_node::Broker;
 use tokio::time::Instant;

@@ -86,7 +86,7 @@ impl Connection {
         payload: Bytes,
     ) -> Result<()> {
         let session = self.session(channel);
-        session.next_incoming_id = session.next_incoming_id.wrapping_add(1);
+        session.incoming.use_one();
         let id = session.link(&transfer.handle)?;
         let received = match self.assemble(id, transfer, payload) {
             Ok(Some(received)) => received,
@@ -109,7 +109,7 @@ impl Connection {
         // A slice would keep its whole read buffer.
         let encoded = Bytes::copy_from_slice(&received.encoded);
         self.waiting_bytes += RECEIVED_BYTES + encoded.len();
-        self.session(channel).blocked += 1;
+        self.session(channel).incoming.blocked += 1;
         self.blocked.push_back(Received { encoded, ..received });
         Ok(())
     }
@@ -122,7 +122,7 @@ impl Connection {
         {
             self.waiting_bytes -= RECEIVED_BYTES + received.encoded.len();
             let channel = self.link(received.link).session;
-            self.session(channel).blocked -= 1;
+            self.session(channel).incoming.blocked -= 1;
             Box::pin(self.publish(received)).await?;
         }
         Ok(())
@@ -145,10 +145,8 @@ impl Connection {
             false => (CREDIT.saturating_sub(link.waits as u32), CREDIT / 4),
         };
         let link = self.link(id);
-        if credit >= link.credit + step {
-            (link.credit, link.wants_flow) = (credit, true);
-        }
-        if link.wants_flow {
+        link.credit.raise(credit, step);
+        if link.credit.wants_flow {
             self.send_flow(id);
         }
         Ok(())
@@ -190,8 +188,7 @@ impl Connection {
             }
         };
         if earlier.is_none() {
-            (link.delivery_count, link.credit) =
-                (link.delivery_count.wrapping_add(1), link.credit.saturating_sub(1));
+            link.credit.use_one();
             self.changed.insert(id);
         }
         let is_settled =

@@ -1,4 +1,4 @@
-//! Sessions: their begin and end, their windows, and the deliveries that wait for those.
+//! Sessions: their begin and end, their flows, and the deliveries that wait for their windows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,17 +8,16 @@ use fe2o3_amqp_types::messaging::DeliveryState;
 use fe2o3_amqp_types::performatives::{Begin, Disposition, End, Flow};
 use quorate_node::connection::ChannelStatus;
 
+use super::asked::CREDIT_AHEAD;
 use super::connection::Connection;
-use super::consume::{CREDIT_AHEAD, Delivery, Held};
+use super::consume::{Delivery, Held};
 use super::error::{FRAMING_ERROR, ILLEGAL_STATE, RESOURCE_LIMIT_EXCEEDED, UNATTACHED_HANDLE, violation};
 use super::frame;
 use super::handshake::CHANNEL_MAX;
 use super::link::{Ending, LINKS_MAX, LinkId};
+use super::window::{IncomingWindow, OutgoingWindow, WINDOW};
 use crate::error::{Code, Result};
 use crate::wire::Wire;
-
-/// The transfers that a client may send. Link credit and the socket slow a publisher down, so this only stops it while it is blocked.
-const WINDOW: u32 = 1 << 30;
 
 pub(super) struct Session {
     /// The node's.
@@ -28,15 +27,10 @@ pub(super) struct Session {
     /// Its links by the node's handle, until both sides have detached them.
     pub(super) links: BTreeMap<u32, LinkId>,
     pub(super) handle_max: u32,
-    pub(super) next_incoming_id: u32,
-    /// The `next_incoming_id` and the window of the last flow that was sent.
-    announced: (u32, u32),
-    /// Its messages that wait because the connection is blocked.
-    pub(super) blocked: usize,
-    pub(super) next_outgoing_id: u32,
-    /// The transfers that the client can take.
-    pub(super) remote_window: u32,
-    pub(super) next_delivery_id: u32,
+    pub(super) incoming: IncomingWindow,
+    pub(super) outgoing: OutgoingWindow,
+    /// A serial number, which wraps.
+    next_delivery_id: u32,
     /// Deliveries that wait for the client's window. The first may be partly sent.
     pub(super) queued: VecDeque<Delivery>,
     /// By delivery id.
@@ -61,11 +55,11 @@ impl Session {
 
     /// A flow with the state of the session, which the caller must send.
     pub(super) fn flow(&mut self) -> Flow {
-        self.announced = (self.next_incoming_id, self.window());
+        let (next_incoming_id, incoming_window) = self.incoming.announce();
         Flow {
-            next_incoming_id: Some(self.next_incoming_id),
-            incoming_window: self.window(),
-            next_outgoing_id: self.next_outgoing_id,
+            next_incoming_id: Some(next_incoming_id),
+            incoming_window,
+            next_outgoing_id: self.outgoing.next_id(),
             outgoing_window: WINDOW,
             handle: None,
             delivery_count: None,
@@ -96,8 +90,15 @@ impl Session {
         frame::send(wire, self.channel, &disposition);
     }
 
-    fn window(&self) -> u32 {
-        if self.blocked > 0 { 0 } else { WINDOW }
+    /// Takes the first queued delivery, if the client's window has space for a transfer.
+    pub(super) fn pop_sendable(&mut self) -> Option<Delivery> {
+        self.queued.pop_front_if(|_| self.outgoing.left() > 0)
+    }
+
+    pub(super) fn new_delivery_id(&mut self) -> u32 {
+        let id = self.next_delivery_id;
+        self.next_delivery_id = id.wrapping_add(1);
+        id
     }
 }
 
@@ -132,11 +133,8 @@ impl Connection {
             attached: BTreeMap::new(),
             links: BTreeMap::new(),
             handle_max: begin.handle_max.0.min(LINKS_MAX as u32 - 1),
-            next_incoming_id: begin.next_outgoing_id,
-            announced: (begin.next_outgoing_id, WINDOW),
-            blocked: 0,
-            next_outgoing_id: 0,
-            remote_window: begin.incoming_window,
+            incoming: IncomingWindow::new(begin.next_outgoing_id),
+            outgoing: OutgoingWindow::new(begin.incoming_window),
             next_delivery_id: 0,
             queued: VecDeque::new(),
             unsettled: BTreeMap::new(),
@@ -145,7 +143,7 @@ impl Connection {
         };
         let answer = Begin {
             remote_channel: Some(remote_channel),
-            next_outgoing_id: session.next_outgoing_id,
+            next_outgoing_id: session.outgoing.next_id(),
             incoming_window: WINDOW,
             outgoing_window: WINDOW,
             handle_max: LinkHandle(session.handle_max),
@@ -186,13 +184,11 @@ impl Connection {
             .sessions
             .get_mut(&channel)
             .expect("a client's channel leads to a session");
-        let window = remaining(
-            flow.incoming_window,
-            flow.next_incoming_id.unwrap_or(0),
-            session.next_outgoing_id,
-        );
+        let left_before = session.outgoing.left();
+        let expected_id = flow.next_incoming_id.unwrap_or(0);
+        session.outgoing.grant(flow.incoming_window, expected_id);
         // A window below that limits what the links ask the broker for.
-        if std::mem::replace(&mut session.remote_window, window).min(window) < CREDIT_AHEAD {
+        if left_before.min(session.outgoing.left()) < CREDIT_AHEAD {
             self.changed.extend(session.links.values());
         }
         match &flow.handle {
@@ -209,8 +205,7 @@ impl Connection {
     /// Announces the windows that have closed, opened or are half used.
     pub(super) fn update_windows(&mut self) {
         for session in self.sessions.values_mut().filter(|session| !session.is_ending) {
-            let (id, window) = session.announced;
-            if window != session.window() || session.next_incoming_id.wrapping_sub(id) > window / 2 {
+            if session.incoming.needs_flow() {
                 frame::send(&mut self.wire, session.channel, &session.flow());
             }
         }
@@ -223,25 +218,7 @@ impl Connection {
     }
 }
 
-/// What is left of a window or a credit that the client granted when it had `received` of the transfers or deliveries that are now `sent`.
-/// Both counters wrap.
-pub(super) fn remaining(granted: u32, received: u32, sent: u32) -> u32 {
-    granted.saturating_sub(sent.wrapping_sub(received).cast_signed().max(0).cast_unsigned())
-}
-
 /// Listings number channels from 1, as 0-9-1 does.
 fn listed_number(channel: u16) -> u16 {
     channel + 1
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credit_is_counted_across_the_wrap_of_the_counters() {
-        assert_eq!(remaining(10, u32::MAX - 1, 2), 6);
-        assert_eq!(remaining(3, u32::MAX - 1, 2), 0);
-        assert_eq!(remaining(u32::MAX, 7, 8), u32::MAX - 1);
-    }
 }
