@@ -1,7 +1,6 @@
 //! The loop of an open connection, and its close.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use fe2o3_amqp_types::performatives::{Close, Performative};
@@ -40,7 +39,7 @@ pub(super) struct Connection {
     pub(super) channel_max: u16,
     /// See [`Config`](crate::Config).
     pub(super) consumer_timeout: Millis,
-    /// By the node's channel. A client may use its own channel again before the node has answered the end of its session.
+    /// The sessions, by the node's channel. A client may use its own channel again before the node has answered the end of its session.
     pub(super) sessions: BTreeMap<u16, Session>,
     /// The node's channel by the client's.
     pub(super) channels: BTreeMap<u16, u16>,
@@ -55,11 +54,11 @@ pub(super) struct Connection {
     pub(super) blocked: VecDeque<Received>,
     pub(super) in_flight: VecDeque<InFlight>,
     pub(super) settlements: Settlements,
-    /// Of unfinished transfers.
+    /// The size of the messages whose last transfer has not arrived.
     pub(super) partial_bytes: usize,
-    /// Of `blocked`, and of the management requests that wait.
+    /// The size of `blocked`, and of the management requests that wait.
     pub(super) waiting_bytes: usize,
-    /// Of the deliveries that wait for a session's window.
+    /// The size of the deliveries that wait for a session's window.
     pub(super) queued_bytes: usize,
     /// The client has sent `close`, which waits for the answers to its publishes.
     is_closing: bool,
@@ -143,7 +142,7 @@ impl Connection {
         .await
     }
 
-    async fn serve(&mut self) -> Result<Infallible> {
+    async fn serve(&mut self) -> Result<!> {
         let account = self.wire.socket.control().account().clone();
         let (mut waiting, mut queued) = (account.charge(Use::Work, 0), account.charge(Use::Output, 0));
         let mut was_blocked = false;

@@ -453,7 +453,7 @@ impl Connection {
         }
     }
 
-    /// For a delivery that the client has not seen.
+    /// Releases the lease of a delivery that the client has not seen.
     fn withdraw(&mut self, held: Held) {
         if let Held::Lease(token) = held {
             self.settlements.ready.push(Settlement::release(token));

@@ -30,7 +30,7 @@ pub(super) enum Layer {
 
 pub(super) struct Frame {
     pub(super) channel: u16,
-    /// Never empty.
+    /// The performative and the payload. It is never empty.
     body: Bytes,
 }
 
@@ -118,7 +118,7 @@ pub(super) fn put_heartbeat(output: &mut Vec<u8>) {
     put_head(output, Layer::Amqp, 0);
 }
 
-/// That of an empty frame.
+/// Appends the header of an empty frame.
 fn put_head(output: &mut Vec<u8>, layer: Layer, channel: u16) {
     output.put_u32(HEAD_BYTES as u32);
     output.put_slice(&[(HEAD_BYTES / WORD_BYTES) as u8, layer as u8]);

@@ -45,8 +45,9 @@ pub(super) type Finish = Box<dyn FnOnce(&mut Connection) -> Result<()> + Send>;
 pub(super) struct Running(AbortHandle);
 
 pub(super) struct Link {
+    /// The node's channel for its session.
     pub(super) session: u16,
-    /// The node's.
+    /// The handle that names it in the node's frames.
     pub(super) handle: u32,
     /// Whether the node sends its messages.
     is_sender: bool,
@@ -62,7 +63,7 @@ pub(super) struct Link {
     is_detached_by_client: bool,
     /// A digest of its name, which may be long.
     name: String,
-    /// It is dropped with the link.
+    /// Tells a later link of the same name, by being dropped, that this link has ended.
     end: watch::Sender<()>,
     _counted: Box<dyn Send + Sync>,
 }

@@ -36,12 +36,12 @@ pub(super) struct Replies {
     name: String,
     requests: VecDeque<Bytes>,
     is_running: bool,
-    /// It waits for credit.
+    /// The reply that waits for credit.
     reply: Option<Encoded>,
 }
 
 impl Replies {
-    /// Of its requests that wait.
+    /// The size of its requests that wait.
     pub(super) fn bytes(&self) -> usize {
         self.requests.iter().map(Bytes::len).sum()
     }

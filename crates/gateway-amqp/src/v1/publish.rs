@@ -387,8 +387,8 @@ impl Connection {
         Ok(())
     }
 
-    /// For a message that was not published. Its link ends, unless its next message may have another address and the client learns of
-    /// this one from its outcome.
+    /// Answers a message that was not published. Its link ends, unless its next message may have another address and the client learns
+    /// of this one from its outcome.
     fn refuse_publish(&mut self, id: LinkId, delivery_id: Option<u32>, fault: Fault) -> Result<()> {
         let refusal = error::of_link(fault)?;
         let is_by_message = matches!(self.route(id), Some(Route::ByMessage));

@@ -20,7 +20,7 @@ use crate::error::{Code, Result};
 use crate::wire::Wire;
 
 pub(super) struct Session {
-    /// The node's.
+    /// The channel on which the node sends its frames.
     pub(super) channel: u16,
     /// Its links by the client's handle, until the client detaches them.
     pub(super) attached: BTreeMap<u32, LinkId>,
@@ -33,11 +33,11 @@ pub(super) struct Session {
     next_delivery_id: u32,
     /// Deliveries that wait for the client's window. The first may be partly sent.
     pub(super) queued: VecDeque<Delivery>,
-    /// By delivery id.
+    /// The node's unsettled deliveries, by delivery id.
     pub(super) unsettled: BTreeMap<u32, (LinkId, Held)>,
     /// The client has ended it, and the answer waits for the end of its links.
     pub(super) is_ending: bool,
-    /// What listings show of it.
+    /// The session's state in listings.
     pub(super) status: Arc<ChannelStatus>,
 }
 

@@ -35,7 +35,7 @@ const TURN_MESSAGES: usize = 32;
 /// The filters of a source that no consumer of 0-9-1 has.
 #[derive(Default)]
 pub(super) struct Filters {
-    /// A message must match all.
+    /// The filters that a message must all match.
     conditions: Vec<Filter>,
     /// A time in milliseconds, where 0-9-1 has seconds.
     start: Option<Start>,
@@ -54,16 +54,16 @@ enum State {
     Reading {
         _task: Running,
     },
-    /// Only within a step.
+    /// The page is on its way to a task, within `read_page`.
     Taken,
 }
 
 struct Page {
     reader: StreamReader,
     conditions: Vec<Filter>,
-    /// With their offsets.
+    /// The messages that are not sent yet, with their offsets.
     unsent: VecDeque<(u64, Encoded)>,
-    /// It holds the memory of the messages.
+    /// Keeps the messages charged to the memory budget.
     _memory: StreamPage,
 }
 

@@ -348,7 +348,7 @@ async fn declare_for_replies(scope: &Scope, is_settled: bool) -> Result<QueueNam
     Ok(queue)
 }
 
-/// For an address of version 1. A queue that exists stays as it is.
+/// Declares the queue of an address of version 1. A queue that exists stays as it is.
 async fn declare_missing(scope: &Scope, name: &str, durability: &TerminusDurability) -> Result<QueueName> {
     let queue = scope.handle.queue_name(name)?;
     let exists = |handle: &Handle| handle.queue_settings(&queue, |_| ()).is_some();
