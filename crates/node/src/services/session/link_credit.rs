@@ -6,7 +6,7 @@
 //! A connection is in one batch at a time. So a client's new credit is submitted at once, and shares a commit with the settlements that came
 //! with it. In a queue with one partition, it does not wait for the reply to the last command either.
 //!
-//! A partition *occupies* its unused credit and its deliveries in transit. As with a [prefetch](super::credit), the partitions together
+//! A partition *occupies* its unused credit and its deliveries in transit. As with a [prefetch](super::divider), the partitions together
 //! never occupy more than the link's credit, so credit is lowered first, and raised elsewhere after the reply. A delivery can still
 //! arrive without credit, after a move, an outage or a lower credit. The gateway then stops the link, and releases what arrives
 //! until it has stopped.
@@ -24,7 +24,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::Session;
-use super::credit::{LEND_AFTER, TURN, add_evenly};
+use super::division::{Leader, TURN, add_evenly};
 use super::hosted::Shared;
 use crate::common::error::BrokerError;
 use crate::common::task::Task;
@@ -94,7 +94,7 @@ struct Share {
     drain_number: Option<u64>,
     /// The drain in which the partition had no further message.
     empty_in: Option<u64>,
-    leaderless_since: Option<Instant>,
+    leader: Leader,
     /// Its host's last report. The consumer has no prefetch, so it occupies only its unsettled deliveries there.
     usage: Usage,
 }
@@ -273,7 +273,7 @@ impl Link {
     /// Notes whether a partition has a leader, and its host's last report.
     fn observe(&self, share: &mut Share, now: Instant) {
         let is_led = self.session.requester.groups().has_leader(share.shard);
-        share.leaderless_since = share.leaderless_since.or(Some(now)).filter(|_| !is_led);
+        share.leader.observe(is_led, now);
         let reports = self.session.reports.borrow();
         let usage = (reports.get(&share.shard)).and_then(|report| report.consumers.get(&self.consumer));
         share.usage = usage.copied().unwrap_or(share.usage);
@@ -319,7 +319,7 @@ impl Share {
             raised_at: None,
             drain_number: None,
             empty_in: None,
-            leaderless_since: None,
+            leader: Leader::Known,
             usage: Usage::default(),
         }
     }
@@ -376,19 +376,16 @@ impl Share {
 
     /// What it occupies, as far as that is unavailable to the others.
     fn counted(&self, now: Instant) -> u32 {
-        match self.leaderless_since {
-            Some(since) if now >= since + LEND_AFTER => 0,
-            _ => self.occupied(),
-        }
+        self.leader.counted(self.occupied(), now)
     }
 
     fn is_present(&self) -> bool {
-        self.leaderless_since.is_none() && self.step != Step::Unknown
+        self.leader.is_known() && self.step != Step::Unknown
     }
 
     /// Whether it has a leader, and no deliveries in transit beyond its credit.
     fn is_current(&self) -> bool {
-        self.leaderless_since.is_none() && self.occupied() == self.remaining()
+        self.leader.is_known() && self.occupied() == self.remaining()
     }
 
     fn lacks_credit(&self) -> bool {
@@ -471,6 +468,7 @@ fn divide(total: u32, shares: &[Share], now: Instant) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::division::LEND_AFTER;
     use super::*;
 
     fn known(credit: u32, has_backlog: bool) -> Share {
@@ -569,7 +567,7 @@ mod tests {
     #[test]
     fn a_partition_without_a_leader_lends_its_credit() {
         let (mut shares, now) = ([known(1, true), known(0, true)], Instant::now());
-        shares[0].leaderless_since = Some(now);
+        shares[0].leader = Leader::MissingSince(now);
         shares[0].note_command(0, None, now);
         assert_eq!(next_commands(1, None, &shares, now), []);
         assert_eq!(next_commands(1, None, &shares, now + LEND_AFTER), [(1, 1)]);

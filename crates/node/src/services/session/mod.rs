@@ -11,8 +11,10 @@
 //! | `hosted` | the events of a shard |
 //! | `get` | leases one message without a consumer |
 //! | `host` | serves those from a replica, for any node |
-//! | `credit` | divides a prefetch among partitions |
+//! | `credit` | the task that gives a prefetch to partitions |
+//! | `divider` | decides how that prefetch is divided |
 //! | `link_credit` | gives the credit of an AMQP 1.0 link to partitions |
+//! | `division` | the rules that both kinds of credit share |
 //! | `follow` | takes consumers to the new groups of a moved queue |
 //! | `cancelled` | finds and releases the leases of cancelled consumers |
 //! | `passed` | recognizes a lease that arrives again |
@@ -20,6 +22,8 @@
 mod attachment;
 mod cancelled;
 mod credit;
+mod divider;
+mod division;
 mod expiry;
 mod follow;
 mod get;
