@@ -262,14 +262,11 @@ impl Config {
             return refuse("journal-bytes", "must be 0, for none, or at least 1MiB");
         }
 
-        let newest = MachineVersion::NEWEST;
-        let Ok(machine_version_max) = settings
-            .machine_version_max
-            .map_or(newest, MachineVersion)
-            .supported()
-        else {
-            return refuse("machine-version-max", format!("must be 1 to {newest}"));
-        };
+        let (floor, newest) = (MachineVersion::FLOOR, MachineVersion::NEWEST);
+        let machine_version_max = settings.machine_version_max.map_or(newest, MachineVersion);
+        if !(floor..=newest).contains(&machine_version_max) {
+            return refuse("machine-version-max", format!("must be {floor} to {newest}"));
+        }
 
         let peer_host = advertise_peer
             .as_deref()
@@ -913,8 +910,9 @@ mod tests {
             ("definitions = \"/nowhere\"", "definitions: /nowhere is neither"),
             ("auto-join = true", "auto-join: needs peers"),
             ("rabbitmq-defaults = true", "rabbitmq-defaults: needs standalone"),
-            ("machine-version-max = 0", "machine-version-max: must be 1 to "),
-            ("machine-version-max = 200", "machine-version-max: must be 1 to "),
+            ("machine-version-max = 0", "machine-version-max: must be 6 to "),
+            ("machine-version-max = 5", "machine-version-max: must be 6 to "),
+            ("machine-version-max = 200", "machine-version-max: must be 6 to "),
             (
                 "standalone = true\npeer-port = 0",
                 "standalone: needs a peer-port",
@@ -927,6 +925,14 @@ mod tests {
         ] {
             let problem = problem(text);
             assert!(problem.starts_with(expected), "{text}: {problem}");
+        }
+    }
+
+    #[test]
+    fn the_machine_version_may_be_held_at_the_floor() {
+        for version in [MachineVersion::FLOOR, MachineVersion::NEWEST] {
+            let node = config(&[], &format!("machine-version-max = {version}")).node;
+            assert_eq!(node.machine_version_max, version);
         }
     }
 
