@@ -151,7 +151,7 @@ pub struct HelloResponse {
     pub peers: u32,
     #[prost(string, tag = "7")]
     pub version: ::prost::alloc::string::String,
-    /// The machine versions that the node supports, and the active one. 0 means version 1.
+    /// The machine versions that the node supports, and the active one.
     #[prost(uint32, tag = "8")]
     pub machine_version_min: u32,
     #[prost(uint32, tag = "9")]
@@ -189,7 +189,6 @@ pub struct HelloResponse {
     /// Set with `superseded`.
     #[prost(message, optional, tag = "21")]
     pub successor: ::core::option::Option<Successor>,
-    /// Release 0.4.0 and earlier do not report these two.
     #[prost(message, optional, tag = "22")]
     pub log: ::core::option::Option<LogState>,
     #[prost(message, optional, tag = "23")]
@@ -874,7 +873,7 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Peer", "TransferLeader"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks which contents of a snapshot the node needs. Release 0.4.0 and earlier lack it, and need all.
+        /// Asks which contents of a snapshot the node needs.
         pub async fn prepare_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::PrepareSnapshotRequest>,
@@ -1002,7 +1001,7 @@ pub mod peer_server {
             tonic::Response<super::TransferLeaderResponse>,
             tonic::Status,
         >;
-        /// Asks which contents of a snapshot the node needs. Release 0.4.0 and earlier lack it, and need all.
+        /// Asks which contents of a snapshot the node needs.
         async fn prepare_snapshot(
             &self,
             request: tonic::Request<super::PrepareSnapshotRequest>,
@@ -1690,7 +1689,7 @@ pub struct Properties {
     #[prost(string, repeated, tag = "10")]
     pub extra_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Between any node and a node that has a replica. Requires machine version 3.
+/// Between any node and a node that has a replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardMessage {
     /// That of the root. Set in the caller's first message, with the shard.
@@ -1698,9 +1697,12 @@ pub struct ShardMessage {
     pub envelope: ::core::option::Option<Envelope>,
     #[prost(uint32, tag = "2")]
     pub shard: u32,
-    /// Encoded with postcard: see crates/node/src/groups/wire.rs.
+    /// See crates/node/src/groups/wire.rs.
     #[prost(bytes = "bytes", tag = "3")]
     pub payload: ::prost::bytes::Bytes,
+    /// In a caller's message: the payload, and that of the response, are MessagePack with named fields instead of postcard.
+    #[prost(bool, tag = "4")]
+    pub has_named_fields: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BroadcastRequest {
@@ -1720,7 +1722,6 @@ pub struct BroadcastMessage {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BroadcastResponse {
-    /// Never set by release 0.5.0 and earlier.
     #[prost(bool, tag = "1")]
     pub has_no_subscribers: bool,
 }
@@ -1772,7 +1773,7 @@ pub struct ForwardRequest {
     /// Encoded by quorate-core: see batch::encode.
     #[prost(bytes = "bytes", tag = "2")]
     pub batch: ::prost::bytes::Bytes,
-    /// Who made the requests, in runs. The leader authorizes them. Requests without an entry here are the sender's own.
+    /// Who made the requests, in runs. The leader authorizes them. A batch with a request that has none is refused.
     #[prost(message, repeated, tag = "3")]
     pub callers: ::prost::alloc::vec::Vec<ForwardCaller>,
     /// Set, with the root's envelope, if the requests are for a shard. The sender need not have a replica of it.
@@ -1811,7 +1812,7 @@ pub struct ForwardUser {
     pub token_digest: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub password_digest: ::core::option::Option<::prost::bytes::Bytes>,
-    /// What the token of an identity provider allows, in postcard. From machine version 5 on.
+    /// What the token of an identity provider allows, in postcard.
     #[prost(bytes = "bytes", optional, tag = "5")]
     pub grant: ::core::option::Option<::prost::bytes::Bytes>,
 }
@@ -2056,31 +2057,7 @@ pub mod forward_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        pub async fn propose(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ForwardRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ForwardResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/quorate.internal.v1.Forward/Propose",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("quorate.internal.v1.Forward", "Propose"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// As Propose, for one request after another. Requires machine version 3.
+        /// Has the leader authorize and propose one batch of requests after another.
         pub async fn propose_each(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ForwardRequest>,
@@ -2105,7 +2082,7 @@ pub mod forward_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Forward", "ProposeEach"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Returns the index that a node must have applied for a consistent read. Requires machine version 2.
+        /// Returns the index that a node must have applied for a consistent read.
         pub async fn read_index(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadIndexRequest>,
@@ -2326,7 +2303,7 @@ pub mod forward_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Forward", "BackUpShard"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns what the called node has counted since it started. Release 0.3.0 and earlier do not have it.
+        /// Returns what the called node has counted since it started.
         pub async fn activity(
             &mut self,
             request: impl tonic::IntoRequest<super::ShardMessage>,
@@ -2348,7 +2325,7 @@ pub mod forward_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Forward", "Activity"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the readers of a stream on the called node. Release 0.4.0 and earlier do not have it.
+        /// Lists the readers of a stream on the called node.
         pub async fn stream_readers(
             &mut self,
             request: impl tonic::IntoRequest<super::ShardMessage>,
@@ -2370,7 +2347,7 @@ pub mod forward_client {
                 .insert(GrpcMethod::new("quorate.internal.v1.Forward", "StreamReaders"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the Raft groups that need a node, as the called node sees them. Release 0.5.0 and earlier do not have it.
+        /// Returns the Raft groups that need a node, as the called node sees them.
         pub async fn critical_groups(
             &mut self,
             request: impl tonic::IntoRequest<super::ShardMessage>,
@@ -2410,17 +2387,13 @@ pub mod forward_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ForwardServer.
     #[async_trait]
     pub trait Forward: std::marker::Send + std::marker::Sync + 'static {
-        async fn propose(
-            &self,
-            request: tonic::Request<super::ForwardRequest>,
-        ) -> std::result::Result<tonic::Response<super::ForwardResponse>, tonic::Status>;
         /// Server streaming response type for the ProposeEach method.
         type ProposeEachStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::ForwardResponse, tonic::Status>,
             >
             + std::marker::Send
             + 'static;
-        /// As Propose, for one request after another. Requires machine version 3.
+        /// Has the leader authorize and propose one batch of requests after another.
         async fn propose_each(
             &self,
             request: tonic::Request<tonic::Streaming<super::ForwardRequest>>,
@@ -2428,7 +2401,7 @@ pub mod forward_server {
             tonic::Response<Self::ProposeEachStream>,
             tonic::Status,
         >;
-        /// Returns the index that a node must have applied for a consistent read. Requires machine version 2.
+        /// Returns the index that a node must have applied for a consistent read.
         async fn read_index(
             &self,
             request: tonic::Request<super::ReadIndexRequest>,
@@ -2509,17 +2482,17 @@ pub mod forward_server {
             tonic::Response<Self::BackUpShardStream>,
             tonic::Status,
         >;
-        /// Returns what the called node has counted since it started. Release 0.3.0 and earlier do not have it.
+        /// Returns what the called node has counted since it started.
         async fn activity(
             &self,
             request: tonic::Request<super::ShardMessage>,
         ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status>;
-        /// Lists the readers of a stream on the called node. Release 0.4.0 and earlier do not have it.
+        /// Lists the readers of a stream on the called node.
         async fn stream_readers(
             &self,
             request: tonic::Request<super::ShardMessage>,
         ) -> std::result::Result<tonic::Response<super::ShardMessage>, tonic::Status>;
-        /// Returns the Raft groups that need a node, as the called node sees them. Release 0.5.0 and earlier do not have it.
+        /// Returns the Raft groups that need a node, as the called node sees them.
         async fn critical_groups(
             &self,
             request: tonic::Request<super::ShardMessage>,
@@ -2601,49 +2574,6 @@ pub mod forward_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/quorate.internal.v1.Forward/Propose" => {
-                    #[allow(non_camel_case_types)]
-                    struct ProposeSvc<T: Forward>(pub Arc<T>);
-                    impl<T: Forward> tonic::server::UnaryService<super::ForwardRequest>
-                    for ProposeSvc<T> {
-                        type Response = super::ForwardResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ForwardRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Forward>::propose(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ProposeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 "/quorate.internal.v1.Forward/ProposeEach" => {
                     #[allow(non_camel_case_types)]
                     struct ProposeEachSvc<T: Forward>(pub Arc<T>);

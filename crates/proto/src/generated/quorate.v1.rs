@@ -2408,9 +2408,9 @@ pub enum ExchangeKind {
     /// Routes to the bindings whose header condition matches.
     Headers = 4,
     /// To one binding, by a hash of the routing key. A binding's key is its weight, a positive integer.
-    /// When a binding is added or removed, only its share of the keys moves. Needs machine version 3.
+    /// When a binding is added or removed, only its share of the keys moves.
     ConsistentHash = 5,
-    /// To one binding: the hash of the routing key, modulo the number of bindings. Needs machine version 3.
+    /// To one binding: the hash of the routing key, modulo the number of bindings.
     ModulusHash = 6,
     /// To one of the bound queues, at random. A binding's key is empty. Needs machine version 6.
     LocalRandom = 7,
@@ -5492,7 +5492,7 @@ pub struct SalvagedMessage {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SalvageResponse {
-    /// The messages that have entered a queue. Unset by release 0.5.0, which counts nothing.
+    /// The messages that have entered a queue.
     #[prost(uint64, optional, tag = "1")]
     pub accepted: ::core::option::Option<u64>,
     /// Those that were dropped for their dedup id.
@@ -5518,7 +5518,7 @@ pub struct MoveQueuesRequest {
     /// Only describes the move. That is not refused for its pause.
     #[prost(bool, tag = "6")]
     pub dry_run: bool,
-    /// A move with a longer estimated pause is refused, and from machine version 5 on one that lasts longer is undone. Default: 10 s.
+    /// A move with a longer estimated pause is refused, and one that lasts longer is undone. Default: 10 s.
     #[prost(uint64, optional, tag = "7")]
     pub max_pause_ms: ::core::option::Option<u64>,
     /// Skips the check that the target's nodes can take the messages.
@@ -5646,7 +5646,7 @@ pub struct PlacementInfo {
     /// The vhosts whose default it is.
     #[prost(string, repeated, tag = "6")]
     pub default_of: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// How many replicas each shard has, if there are that many voters. 0 before release 0.4.0, which means 3.
+    /// How many replicas each shard has, if there are that many voters.
     #[prost(uint32, tag = "7")]
     pub replicas: u32,
 }
@@ -5767,8 +5767,7 @@ pub struct StatusResponse {
     /// A breakdown of disk_bytes, measured periodically.
     #[prost(message, repeated, tag = "20")]
     pub disk: ::prost::alloc::vec::Vec<DiskUse>,
-    /// The state machine version that is active on this node, and the newest that the node supports. 0 means
-    /// version 1.
+    /// The state machine version that is active on this node, and the newest that the node supports.
     #[prost(uint32, tag = "21")]
     pub machine_version: u32,
     #[prost(uint32, tag = "22")]
@@ -5793,7 +5792,7 @@ pub struct StatusResponse {
     pub catching_up: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "28")]
     pub findings: ::prost::alloc::vec::Vec<NodeFinding>,
-    /// The term of the last log entry. 0 before release 0.4.0.
+    /// The term of the last log entry.
     #[prost(uint64, tag = "29")]
     pub last_log_term: u64,
     /// As the cluster has recorded it. Empty if the node has none.
@@ -8654,7 +8653,7 @@ pub struct ConnectionInfo {
     /// For every protocol: all sessions of the connection. A gRPC connection has one for each consumer.
     #[prost(fixed64, repeated, tag = "22")]
     pub sessions: ::prost::alloc::vec::Vec<u64>,
-    /// For every protocol: over the last 5 to 10 seconds, rounded. Unset in release 0.3.0 and earlier.
+    /// For every protocol: over the last 5 to 10 seconds, rounded.
     #[prost(uint64, optional, tag = "23")]
     pub received_bytes_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "24")]
@@ -9237,7 +9236,6 @@ pub mod admin_client {
     use tonic::codegen::http::Uri;
     /// ListConsumers, PreviewRoute, ImportDefinitions, ListQueueActivity, GetHistory of a queue and the calls for policies
     /// and schedules depend on the metadata `quorate-vhost`.
-    /// Changes are refused with UPGRADE_PENDING while the cluster is at machine version 1.
     #[derive(Debug, Clone)]
     pub struct AdminClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -9394,8 +9392,8 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("quorate.v1.Admin", "ListVhosts"));
             self.inner.unary(req, path, codec).await
         }
-        /// Creates or replaces a policy, and waits up to 4 s until it applies to all queues and exchanges. Needs
-        /// machine version 3. docs/policies.md has the rules.
+        /// Creates or replaces a policy, and waits up to 4 s until it applies to all queues and exchanges.
+        /// docs/policies.md has the rules.
         pub async fn set_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::SetPolicyRequest>,
@@ -9470,7 +9468,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("quorate.v1.Admin", "ListPolicies"));
             self.inner.unary(req, path, codec).await
         }
-        /// Adds a schedule, which publishes a message repeatedly on behalf of the caller. Needs machine version 3.
+        /// Adds a schedule, which publishes a message repeatedly on behalf of the caller.
         /// docs/schedules.md has the rules.
         pub async fn set_schedule(
             &mut self,
@@ -9694,7 +9692,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("quorate.v1.Admin", "SetPermissions"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sets or clears a user's permissions for the routing keys of a topic exchange. Needs machine version 3.
+        /// Sets or clears a user's permissions for the routing keys of a topic exchange.
         pub async fn set_topic_permissions(
             &mut self,
             request: impl tonic::IntoRequest<super::SetTopicPermissionsRequest>,
@@ -9842,7 +9840,7 @@ pub mod admin_client {
             self.inner.unary(req, path, codec).await
         }
         /// Adds or changes an identity provider whose tokens log in, and waits up to 25 s for its keys. These five calls need the
-        /// role `admin`, and the changes need machine version 5. docs/identity-providers.md has the rules.
+        /// role `admin`. docs/identity-providers.md has the rules.
         pub async fn set_issuer(
             &mut self,
             request: impl tonic::IntoRequest<super::SetIssuerRequest>,
@@ -10263,8 +10261,8 @@ pub mod admin_server {
             tonic::Response<super::ListVhostsResponse>,
             tonic::Status,
         >;
-        /// Creates or replaces a policy, and waits up to 4 s until it applies to all queues and exchanges. Needs
-        /// machine version 3. docs/policies.md has the rules.
+        /// Creates or replaces a policy, and waits up to 4 s until it applies to all queues and exchanges.
+        /// docs/policies.md has the rules.
         async fn set_policy(
             &self,
             request: tonic::Request<super::SetPolicyRequest>,
@@ -10288,7 +10286,7 @@ pub mod admin_server {
             tonic::Response<super::ListPoliciesResponse>,
             tonic::Status,
         >;
-        /// Adds a schedule, which publishes a message repeatedly on behalf of the caller. Needs machine version 3.
+        /// Adds a schedule, which publishes a message repeatedly on behalf of the caller.
         /// docs/schedules.md has the rules.
         async fn set_schedule(
             &self,
@@ -10359,7 +10357,7 @@ pub mod admin_server {
             tonic::Response<super::SetPermissionsResponse>,
             tonic::Status,
         >;
-        /// Sets or clears a user's permissions for the routing keys of a topic exchange. Needs machine version 3.
+        /// Sets or clears a user's permissions for the routing keys of a topic exchange.
         async fn set_topic_permissions(
             &self,
             request: tonic::Request<super::SetTopicPermissionsRequest>,
@@ -10406,7 +10404,7 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Adds or changes an identity provider whose tokens log in, and waits up to 25 s for its keys. These five calls need the
-        /// role `admin`, and the changes need machine version 5. docs/identity-providers.md has the rules.
+        /// role `admin`. docs/identity-providers.md has the rules.
         async fn set_issuer(
             &self,
             request: tonic::Request<super::SetIssuerRequest>,
@@ -10534,7 +10532,6 @@ pub mod admin_server {
     }
     /// ListConsumers, PreviewRoute, ImportDefinitions, ListQueueActivity, GetHistory of a queue and the calls for policies
     /// and schedules depend on the metadata `quorate-vhost`.
-    /// Changes are refused with UPGRADE_PENDING while the cluster is at machine version 1.
     #[derive(Debug)]
     pub struct AdminServer<T> {
         inner: Arc<T>,
