@@ -9,11 +9,11 @@ use std::time::Duration;
 use quorate_core::MachineVersion;
 use quorate_core::ids::ShardId;
 
-use crate::clock::Clock;
-use crate::contact::SILENCE_MAX;
+use crate::election::contact::SILENCE_MAX;
+use crate::environment::clock::Clock;
+use crate::environment::transport::{Tcp, Transport};
 use crate::error::StartError;
 use crate::recovery::Recovery;
-use crate::transport::{Tcp, Transport};
 
 /// Settings of one node's consensus layer.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 use quorate_core::ids::{MessageId, ShardId};
 use quorate_core::{MachineVersion, UnsupportedVersion};
 
-use crate::epoch::LeaderInfo;
+use crate::election::epoch::LeaderInfo;
 
 /// The node cannot run.
 #[derive(Debug, thiserror::Error)]

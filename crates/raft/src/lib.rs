@@ -23,39 +23,20 @@
 //! | `RaftNetworkFactory`, `Net*` | `network/client.rs` |
 //! | the calls into openraft for requests of other nodes | `network/server.rs` |
 //!
-//! # Other modules
+//! # Folders
 //!
-//! | file | purpose |
+//! | folder | purpose |
 //! |---|---|
-//! | `bootstrap` | forms a cluster, or joins one |
-//! | `membership` | adds and removes nodes |
-//! | `leadership` | reports the current leader |
-//! | `epoch` | identifies a leadership and its leader |
-//! | `failover` | starts an election when the leader is silent, and early when its process has died |
-//! | `contact` | lengthens the lease while leaders are late, and counts elections |
+//! | `consensus` | the handle, its start and its tasks |
+//! | `election` | starts elections, and reports the current leader |
+//! | `environment` | the network, the clocks and the threads |
 //! | `health` | measures progress, probes the links between nodes, and makes a leader that cannot commit give way |
-//! | `adaptive_timeout` | a timeout that grows after it has fired in vain |
-//! | `election_hold` | keeps a new election from interrupting one that waits for slow disks |
-//! | `compaction` | decides when to write a snapshot and how much log to purge |
-//! | `identity` | checks the cluster and node ids of every request |
-//! | `contents` | reads message bodies |
-//! | `codec` | the on-disk encodings |
-//! | `survey` | queries the other members, for `versions` and `monitor` |
-//! | `redundancy` | finds the voters of a group that have caught up |
-//! | `time` | estimates the cluster time and the wall clock of a quorum |
-//! | `versions` | keeps the machine version within what every member supports |
-//! | `monitor` | runs `divergence`, which compares state hashes, `addresses`, which tracks moved nodes, and `second_cluster` |
-//! | `history` | refuses a leader that lacks applied entries |
-//! | `long_apply` | keeps heartbeats going while a slow entry is applied or built |
-//! | `backup` | the backup file |
-//! | `recovery` | starts a new cluster from a backup or from one surviving node |
-//! | `running_logs` | tells whether the running replicas of a group can elect a leader |
-//! | `superseded` | moves the survivors of a recovery to the new cluster, and stops the other nodes of the old one |
-//! | `revisions` | keeps a shard from getting ahead of the root's definitions |
-//! | `stored` | reads a directory that no node runs |
-//! | `standby` | finds the learners that are standbys, and measures their lag |
-//! | `transition` | the time in which a cluster of release 0.6.0 gets its secret |
-//! | `erased` | the pointer that keeps the handles cheap to compile |
+//! | `machine` | applies entries, and detects divergence |
+//! | `members` | forms a cluster, changes its members, and keeps the machine version within what they support |
+//! | `network` | Raft over gRPC |
+//! | `recovery` | starts a new cluster from a backup or from surviving nodes |
+//! | `snapshot` | snapshots, backups, and the purge of the log |
+//! | `store` | the log, the contents of messages, and their encodings |
 //!
 //! # Replaceable environment
 //!
@@ -85,92 +66,57 @@
 
 #![forbid(unsafe_code)]
 
-mod adaptive_timeout;
-mod addresses;
-mod backup;
-mod blocking;
-mod bootstrap;
-mod clock;
-mod codec;
-mod compaction;
 mod config;
 mod consensus;
-mod contact;
-mod contents;
-pub mod critical;
-mod divergence;
-mod duty_cycle;
-mod election_hold;
-mod epoch;
-mod erased;
+mod election;
+mod environment;
 mod error;
-mod failover;
 mod health;
-mod history;
-mod identity;
-mod leadership;
-mod log_end;
-pub mod log_store;
-mod long_apply;
-mod membership;
-mod monitor;
+mod machine;
+mod members;
 mod network;
-#[cfg(test)]
-mod openraft_contract;
-mod reads;
 mod recovery;
-mod redundancy;
-mod revisions;
-mod running_logs;
-mod second_cluster;
-#[cfg(feature = "simulation")]
-pub mod simulation;
-mod sizing;
 pub mod snapshot;
-mod standby;
-mod state_lock;
-pub mod state_machine;
 mod status;
-mod stored;
-mod superseded;
-mod survey;
-mod time;
-mod transition;
-pub mod transport;
+mod store;
 pub mod types;
-mod versions;
 
-pub use backup::{Backup, BackupSection};
-pub use clock::Clock;
 pub use config::Config;
+pub use consensus::erased::ErasedArc;
 pub use consensus::{Consensus, Proposed, SnapshotError};
-pub use contact::ELECTIONS_WINDOW;
-pub use divergence::Divergence;
-pub use epoch::{Epoch, LeaderInfo};
-pub use erased::ErasedArc;
+pub use election::contact::ELECTIONS_WINDOW;
+pub use election::epoch::{Epoch, LeaderInfo};
+pub use election::leadership::Leadership;
+pub use environment::clock::Clock;
+#[cfg(feature = "simulation")]
+pub use environment::simulation;
+pub use environment::time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};
+pub use environment::transport;
+pub use environment::transport::Transport;
 pub use error::{
     ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
 };
 pub use health::{DiskOperation, Health, STALLED_AFTER, SUSPECT_AFTER, Wait, Waits};
-pub use identity::ClusterId;
-pub use leadership::Leadership;
-pub use log_end::LogEnd;
-pub use log_store::Appended;
+pub use machine::divergence::Divergence;
+pub use machine::state_machine::{BeforeReply, Observed, Observer, Payload};
+pub use machine::{critical, state_machine};
+pub use members::identity::ClusterId;
+pub use members::redundancy::{Condition, Redundancy};
+pub use members::standby::Lag;
+pub use members::transition::{Stage, Transition};
 pub use quorate_storage::{
     Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, RESTORE_FILE, ShardDirs,
     panic_is_caught, private, restore,
 };
+pub use recovery::log_end::LogEnd;
+pub use recovery::running_logs::{RunningLog, RunningLogs};
+pub use recovery::stored::StoredGroup;
+pub use recovery::superseded::FormerMember;
 pub use recovery::{Recovery, Survivors, check_clock};
-pub use redundancy::{Condition, Redundancy};
-pub use running_logs::{RunningLog, RunningLogs};
-pub use standby::Lag;
-pub use state_machine::{BeforeReply, Observed, Observer, Payload};
+pub use snapshot::backup::{Backup, BackupSection};
 pub use status::{Alarm, MemberStatus, Role, Status};
-pub use stored::StoredGroup;
-pub use superseded::FormerMember;
-pub use time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};
-pub use transition::{Stage, Transition};
-pub use transport::Transport;
+pub use store::log_store;
+pub use store::log_store::Appended;
 
 /// The `tracing` target of the lines about failed logins and administrative changes.
 pub const AUDIT_TARGET: &str = "quorate::audit";

@@ -6,9 +6,9 @@ use std::time::Duration;
 use quorate_core::MachineVersion;
 use quorate_core::ids::{NodeId, Timestamp};
 
-use crate::divergence::Divergence;
-use crate::epoch::LeaderInfo;
-use crate::identity::ClusterId;
+use crate::election::epoch::LeaderInfo;
+use crate::machine::divergence::Divergence;
+use crate::members::identity::ClusterId;
 
 /// A node's status. The fields are read one after another, so they may be a few entries apart.
 #[derive(Clone, Debug)]

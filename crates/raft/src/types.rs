@@ -11,9 +11,9 @@ use quorate_core::Repeated;
 use quorate_core::outcome::Outcome;
 use serde::{Deserialize, Serialize};
 
-use crate::erased::ErasedArc;
+use crate::consensus::erased::ErasedArc;
+use crate::machine::state_machine::MachineAdapter;
 use crate::snapshot::SnapshotData;
-use crate::state_machine::MachineAdapter;
 
 openraft::declare_raft_types!(
     /// What openraft is instantiated with.

@@ -25,27 +25,27 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use super::{Consensus, mutants};
-use crate::backup::{self, Backup};
-use crate::blocking;
-use crate::clock::Clock;
-use crate::compaction;
-use crate::divergence::Divergence;
-use crate::epoch::Epoch;
+use crate::consensus::reads;
+use crate::election::epoch::Epoch;
+use crate::election::leadership::{Leadership, describe};
+use crate::environment::blocking;
+use crate::environment::clock::Clock;
+use crate::environment::time::{QuorumClock, lower_median, time_after_outage};
 use crate::error::{ContentError, Failure, MembershipError, ProposeError, ReadError, UpgradeBlocked};
 use crate::health::{Health, Waits};
-use crate::identity::ClusterId;
-use crate::leadership::{Leadership, describe};
-use crate::log_store::Appended;
-use crate::membership::Joining;
+use crate::machine::divergence::Divergence;
+use crate::machine::state_machine::members;
+use crate::members::identity::ClusterId;
+use crate::members::membership::Joining;
+use crate::members::redundancy::{Condition, Redundancy};
+use crate::members::standby::Lag;
 use crate::network::pool::ChannelKind;
-use crate::reads;
-use crate::redundancy::{Condition, Redundancy};
-use crate::running_logs::RunningLogs;
-use crate::standby::Lag;
-use crate::state_machine::members;
+use crate::recovery::running_logs::RunningLogs;
+use crate::recovery::superseded::FormerMember;
+use crate::snapshot::backup::{self, Backup};
+use crate::snapshot::compaction;
 use crate::status::{Alarm, Status};
-use crate::superseded::FormerMember;
-use crate::time::{QuorumClock, lower_median, time_after_outage};
+use crate::store::log_store::Appended;
 use crate::types::Batch;
 
 /// How long replication to a follower stays unbatched: a few consensus rounds.
@@ -217,7 +217,7 @@ impl Consensus {
         entry: Bytes,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Proposed, ProposeError>> + Send + 'static {
-        let _critical = crate::critical::Section::enter();
+        let _critical = crate::machine::critical::Section::enter();
         let (responder, answer) = ProgressResponder::complete_only();
         let write = self
             .inner
@@ -492,7 +492,7 @@ impl Consensus {
             return false;
         };
         let address = self.inner.pool.dial(Some(node.0), &address);
-        crate::failover::is_refused(&*config.transport, &address, config.heartbeat).await
+        crate::election::failover::is_refused(&*config.transport, &address, config.heartbeat).await
     }
 
     fn peer_address(&self, node: NodeId) -> Option<String> {

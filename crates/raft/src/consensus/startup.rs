@@ -20,25 +20,25 @@ use tonic::service::Routes;
 use super::tasks::Tasks;
 use super::{Consensus, Inner};
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, PING_WITHIN, raft_config};
-use crate::contact::Contact;
-use crate::contents::Reader;
+use crate::election::contact::Contact;
+use crate::environment::transport::Listener;
 use crate::error::StartError;
 use crate::health::Progress;
-use crate::identity::{ClusterId, Identity};
-use crate::log_end::LogEnd;
-use crate::log_store::{LogStore, contents_of};
-use crate::membership::Membership;
+use crate::machine::state_machine::{MachineAdapter, Observer};
+use crate::members::identity::{ClusterId, Identity};
+use crate::members::membership::Membership;
+use crate::members::versions::Versions;
 use crate::network::client::Network;
 use crate::network::groups::Groups;
 use crate::network::pool::Pool;
 use crate::network::server::PeerService;
 use crate::network::traffic::Traffic;
 use crate::recovery::Recovery;
+use crate::recovery::log_end::LogEnd;
 use crate::snapshot::Receiver;
-use crate::state_machine::{MachineAdapter, Observer};
-use crate::transport::Listener;
+use crate::store::contents::Reader;
+use crate::store::log_store::{LogStore, contents_of};
 use crate::types::{Member, Raft};
-use crate::versions::Versions;
 
 /// A failed start with fewer free bytes than this is reported as a full disk.
 const DISK_FULL_BYTES: u64 = 8 << 20;
@@ -118,10 +118,10 @@ impl Consensus {
             let mut last = LogStore::new(log.clone()).get_log_state().await?.last_log_id;
             // A received or recovered snapshot is ahead of the log until that is purged.
             if let Some(image) = store.snapshots.current() {
-                let meta = crate::codec::decode_snapshot_meta(&image.meta).map_err(io::Error::from)?;
+                let meta = crate::store::codec::decode_snapshot_meta(&image.meta).map_err(io::Error::from)?;
                 last = last.max(meta.last_log_id);
             }
-            let closed = crate::blocking::run(&log, move || store.close()).await;
+            let closed = crate::environment::blocking::run(&log, move || store.close()).await;
             closed.map_err(io::Error::from)?.map_err(io::Error::other)?;
             let (term, index) = last.map_or((0, 0), |id| (id.leader_id.term, id.index));
             Ok(LogEnd { cluster, term, index })

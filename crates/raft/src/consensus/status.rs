@@ -7,8 +7,8 @@ use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use quorate_core::ids::{NodeId, Timestamp};
 
 use super::Inner;
-use crate::leadership::describe;
-use crate::state_machine::members;
+use crate::election::leadership::describe;
+use crate::machine::state_machine::members;
 use crate::status::{MemberStatus, Role, Status};
 
 impl Inner {

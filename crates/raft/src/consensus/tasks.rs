@@ -11,19 +11,19 @@ use tokio::sync::watch;
 use tracing::Instrument as _;
 
 use super::Inner;
-use crate::bootstrap::{Bootstrap, SeenPeers};
-use crate::compaction;
-use crate::divergence::Divergence;
-use crate::election_hold::ElectionHold;
+use crate::election::election_hold::ElectionHold;
+use crate::election::failover;
+use crate::election::leadership::{self, Leadership};
 use crate::error::Failure;
-use crate::failover;
 use crate::health;
-use crate::leadership::{self, Leadership};
-use crate::long_apply::Watchdog;
-use crate::monitor::{self, Findings};
+use crate::machine::divergence::Divergence;
+use crate::machine::long_apply::Watchdog;
+use crate::members::bootstrap::{Bootstrap, SeenPeers};
+use crate::members::monitor::{self, Findings};
+use crate::members::second_cluster::{SecondCluster, call_silent_members};
+use crate::members::transition::begin_in_older_cluster;
 use crate::network::pool::Pool;
-use crate::second_cluster::{SecondCluster, call_silent_members};
-use crate::transition::begin_in_older_cluster;
+use crate::snapshot::compaction;
 
 /// What the tasks share with the handle and with the peer service.
 pub(super) struct Tasks {

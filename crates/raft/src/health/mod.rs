@@ -23,8 +23,8 @@ use quorate_mutants::mutant;
 use tokio::time::Instant;
 
 pub use self::waits::{Wait, Waits};
-use crate::election_hold::{ElectionHold, HOLD_MAX};
-use crate::membership::Membership;
+use crate::election::election_hold::{ElectionHold, HOLD_MAX};
+use crate::members::membership::Membership;
 use crate::types::LeaderId;
 
 pub(crate) const CHECK_EVERY: Duration = Duration::from_millis(250);

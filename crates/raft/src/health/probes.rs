@@ -12,10 +12,10 @@ use quorate_proto::internal as wire;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::CHECK_EVERY;
-use crate::adaptive_timeout::AdaptiveTimeout;
-use crate::membership::Membership;
+use crate::election::adaptive_timeout::AdaptiveTimeout;
+use crate::machine::state_machine::members;
+use crate::members::membership::Membership;
 use crate::network::pool::ChannelKind;
-use crate::state_machine::members;
 
 /// Larger than a jumbo frame.
 static PADDING: [u8; 10 << 10] = [0; 10 << 10];

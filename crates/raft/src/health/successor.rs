@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::ids::NodeId;
 use quorate_proto::internal::HealthReport;
 
-use crate::membership::Membership;
+use crate::members::membership::Membership;
 
 /// The nodes of a Raft group's voters, and their reports.
 struct Voters {

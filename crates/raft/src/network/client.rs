@@ -40,15 +40,15 @@ use super::groups::Groups;
 use super::lazy_follower::{self, AckFeedback};
 use super::pool::{ChannelKind, Link, Pool};
 use super::{catch_up, commits, convert};
-use crate::backup::Removed;
-use crate::codec::{self, Malformed};
-use crate::contact::{Contact, SILENCE_MAX};
-use crate::election_hold::{ElectionHold, HELD, HOLD_MAX};
+use crate::election::contact::{Contact, SILENCE_MAX};
+use crate::election::election_hold::{ElectionHold, HELD, HOLD_MAX};
 use crate::health::links::Links;
-use crate::identity::{self, Identity};
-use crate::revisions::Revisions;
+use crate::machine::revisions::Revisions;
+use crate::machine::state_machine::Shared;
+use crate::members::identity::{self, Identity};
+use crate::snapshot::backup::Removed;
 use crate::snapshot::{self, SnapshotData};
-use crate::state_machine::Shared;
+use crate::store::codec::{self, Malformed};
 use crate::types::{Member, Snapshot, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
@@ -475,7 +475,7 @@ impl NetSnapshot<TypeConfig> for Peer {
             contents_from: Some(contents_from),
             envelope: Some(self.envelope()),
             vote: Some(convert::vote(&vote)),
-            meta: crate::codec::encode_snapshot_meta(&snapshot.meta).into(),
+            meta: crate::store::codec::encode_snapshot_meta(&snapshot.meta).into(),
             leaderships: self.network.state.history.lock().starts(),
         };
         // The frames are read from disk as fast as the other side takes them.

@@ -11,7 +11,7 @@ use openraft::raft::{
 use openraft::vote::RaftLeaderId as _;
 use quorate_proto::internal as wire;
 
-use crate::codec::{self, Malformed};
+use crate::store::codec::{self, Malformed};
 use crate::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 
 pub(crate) fn log_id(id: &LogId) -> wire::LogId {

@@ -18,10 +18,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::server::PeerService;
-use crate::clock::Clock;
+use crate::environment::clock::Clock;
+use crate::environment::time::TimeEstimate;
 use crate::health::links::Links;
-use crate::revisions::Revisions;
-use crate::time::TimeEstimate;
+use crate::machine::revisions::Revisions;
 
 /// The requests of a streaming call.
 pub(crate) type Frames<T> = BoxStream<'static, Result<T, Status>>;

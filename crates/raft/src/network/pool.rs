@@ -10,10 +10,10 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 use super::traffic::Traffic;
-use crate::adaptive_timeout::AdaptiveTimeout;
-use crate::bootstrap::ANSWER_WITHIN;
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, PING_WITHIN};
-use crate::transport::{Connector, Transport};
+use crate::election::adaptive_timeout::AdaptiveTimeout;
+use crate::environment::transport::{Connector, Transport};
+use crate::members::bootstrap::ANSWER_WITHIN;
 
 /// The least age of a connection that is dropped for reaching the wrong node. A wiped node refuses every heartbeat.
 const RECONNECT_AFTER: Duration = Duration::from_secs(1);

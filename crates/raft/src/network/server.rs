@@ -21,16 +21,17 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use super::groups::Frames;
-use crate::bootstrap::SeenPeers;
-use crate::codec::Malformed;
-use crate::election_hold::{ElectionHold, HELD};
-use crate::identity::Identity;
-use crate::membership::Membership;
+use crate::election::election_hold::{ElectionHold, HELD};
+use crate::election::failover;
+use crate::machine::history;
+use crate::machine::state_machine::Shared;
+use crate::members::bootstrap::SeenPeers;
+use crate::members::identity::Identity;
+use crate::members::membership::Membership;
+use crate::members::transition::Transition;
 use crate::snapshot::Receiver;
-use crate::state_machine::Shared;
-use crate::transition::Transition;
+use crate::store::codec::Malformed;
 use crate::types::{Raft, Vote};
-use crate::{failover, history};
 
 /// How long a heartbeat waits for openraft's own answer, which reports a conflict at once.
 const HEARTBEAT_FLUSH_WAIT: Duration = Duration::from_millis(5);

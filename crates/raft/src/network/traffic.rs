@@ -14,9 +14,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
-use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::config::KEEPALIVE;
-use crate::transport::Connection;
+use crate::election::adaptive_timeout::AdaptiveTimeout;
+use crate::environment::transport::Connection;
 
 /// A transfer has moved when the connection has taken this many bytes more. The socket's buffer takes smaller writes for long,
 /// also if the peer is gone.

@@ -11,7 +11,7 @@ use quorate_core::StateMachine;
 use quorate_proto::internal as wire;
 use quorate_storage::{LiveContent, TransferProgress};
 
-use crate::state_machine::Shared;
+use crate::machine::state_machine::Shared;
 
 /// The index of a content's entry, and its number there.
 pub(super) type Id = (u64, u32);

@@ -1,0 +1,141 @@
+//! Keeps the machine version within what every member supports.
+//!
+//! Two leader operations could break that: raising the version and adding a node. Each locks
+//! [`Versions::required`] from its check until its result is visible to the other.
+//!
+//! This program serves no version below [the floor](MachineVersion::FLOOR). A Raft group that is below it only replays its
+//! log, until a leader upgrades it. A majority is enough for that, or one lost node would keep old data closed for good.
+
+use std::ops::RangeInclusive;
+
+use quorate_core::MachineVersion;
+use quorate_core::ids::ShardId;
+use quorate_proto::internal as wire;
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::consensus::reads;
+use crate::error::{MembershipError, StartError, UpgradeBlocked};
+use crate::members::membership::Membership;
+use crate::members::transition::Transition;
+
+pub(crate) struct Versions {
+    /// The newest version that this node agrees to.
+    pub(crate) own_max: MachineVersion,
+    /// The newest version that this node has allowed an upgrade to, applied or not.
+    required: Mutex<MachineVersion>,
+}
+
+impl Versions {
+    pub(crate) fn new(own_max: MachineVersion) -> Self {
+        Self {
+            own_max,
+            required: Mutex::new(MachineVersion::FLOOR),
+        }
+    }
+}
+
+/// A version on the wire.
+pub(crate) fn from_wire(version: u32) -> MachineVersion {
+    MachineVersion(u8::try_from(version).unwrap_or(u8::MAX))
+}
+
+fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
+    from_wire(hello.machine_version_min)..=from_wire(hello.machine_version_max)
+}
+
+impl Membership {
+    /// The newest version that this node agrees to for its group. A shard's never passes the root's, because until that is
+    /// raised any node may be rolled back, or be given a replica. The floor is the exception.
+    pub(crate) fn version_max(&self) -> MachineVersion {
+        match self.identity.shard {
+            ShardId::ROOT => self.versions.own_max,
+            _ => (self.groups.root_version().max(MachineVersion::FLOOR)).min(self.versions.own_max),
+        }
+    }
+
+    /// Succeeds if every member says now that it supports `version`. A member that is silent may have been rolled back.
+    /// For the floor, a minority of the voters may be silent, and any learner.
+    pub(crate) async fn allow_upgrade(&self, version: MachineVersion) -> Result<(), UpgradeBlocked> {
+        let mut required = self.versions.required.lock().await;
+        let too_old = |label: &str, max| format!("node {label} supports versions up to {max}");
+        let mut reasons = Vec::new();
+        let label = format!("{} ({})", self.identity.member.name, self.identity.node_id);
+        let mut holds = Vec::from_iter(
+            (self.pool.transport().transition().and_then(Transition::hold)).map(|hold| (label.clone(), hold)),
+        );
+        if self.versions.own_max < version {
+            reasons.push(too_old(&label, self.versions.own_max));
+        } else if self.version_max() < version {
+            reasons.push(format!("the root has version {}", self.version_max()));
+        }
+        let survey = self.survey().await;
+        let may_be_silent = version == MachineVersion::FLOOR && survey.has_majority();
+        for peer in survey.peers {
+            match peer.hello.as_ref().map(supported) {
+                Some(range) if range.contains(&version) => {}
+                Some(range) => reasons.push(too_old(&peer.label(), *range.end())),
+                None if may_be_silent => {}
+                None => reasons.push(format!("node {} does not answer", peer.label())),
+            }
+            let hold = peer.hello.as_ref().map(|hello| hello.transition_hold.clone());
+            holds.extend(
+                hold.filter(|hold| !hold.is_empty())
+                    .map(|hold| (peer.label(), hold)),
+            );
+        }
+        if version == Transition::ENDS_AT && self.identity.shard == ShardId::ROOT {
+            reasons.extend(holds.iter().map(|(label, hold)| format!("node {label} {hold}")));
+        }
+        if !reasons.is_empty() {
+            return Err(UpgradeBlocked { version, reasons });
+        }
+        *required = version.max(*required);
+        Ok(())
+    }
+
+    /// Refuses to start beside a running member that cannot reach the floor. This node would serve no client meanwhile.
+    pub(crate) async fn check_members_reach_floor(&self) -> Result<(), StartError> {
+        if !self.state.is_below_floor() {
+            return Ok(());
+        }
+        let is_older = |hello: &wire::HelloResponse| *supported(hello).end() < MachineVersion::FLOOR;
+        let peers = self.survey().await.peers;
+        match peers
+            .iter()
+            .find(|peer| peer.hello.as_ref().is_some_and(is_older))
+        {
+            Some(peer) => Err(StartError::OlderMember(peer.label())),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) async fn has_older_member(&self) -> bool {
+        let peers = self.survey().await.peers;
+        let mut answers = peers.iter().filter_map(|peer| peer.hello.as_ref());
+        answers.any(|hello| *supported(hello).end() < Transition::ENDS_AT)
+    }
+
+    /// Refuses a node that could not apply the log. No upgrade is allowed while the guard lives.
+    pub(crate) async fn admit_version(
+        &self,
+        address: &str,
+        hello: &wire::HelloResponse,
+    ) -> Result<MutexGuard<'_, MachineVersion>, MembershipError> {
+        let required = self.versions.required.lock().await;
+        let range = supported(hello);
+        if *range.end() < MachineVersion::NEWEST {
+            // An earlier leader's upgrade may be in the log and not applied yet.
+            reads::barrier(&self.raft, self.identity.node_id, self.contact.timeout.get()).await?;
+        }
+        let needed = self.state.broker.read().machine_version().max(*required);
+        if range.contains(&needed) {
+            return Ok(required);
+        }
+        Err(MembershipError::Refused(format!(
+            "the node at {address} supports machine versions {} to {}, and the cluster has version {needed}; \
+             run the same release on it as on the members",
+            range.start(),
+            range.end(),
+        )))
+    }
+}

@@ -1,0 +1,13 @@
+//! What a node keeps on disk, on top of [`quorate_storage`].
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `codec` | the on-disk encodings |
+//! | `contents` | reads message bodies |
+//! | `log_store` | openraft's log storage |
+//! | `sizing` | fits the log, the caches and the journal to a small machine |
+
+pub(crate) mod codec;
+pub(crate) mod contents;
+pub mod log_store;
+pub(crate) mod sizing;
