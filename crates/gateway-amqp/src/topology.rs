@@ -8,8 +8,8 @@ use quorate_node::BrokerError;
 pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
-    Binding, Command, Destination, ExchangeKind, ExchangeName, MachineVersion, Millis, PurgeStates,
-    QueueCounts, QueueName, QueueType, Rejection, Reply, Settings, SettingsPatch,
+    Binding, Command, Destination, ExchangeKind, ExchangeName, Millis, PurgeStates, QueueCounts, QueueName,
+    QueueType, Rejection, Reply, Settings, SettingsPatch,
 };
 use quorate_rabbitmq::arguments::{self, ExchangeFlags, QueueFlags};
 use quorate_rabbitmq::exchanges::{self, RESERVED_PREFIX};

@@ -1,7 +1,7 @@
 //! RPCs for queues.
 
-use quorate_node::types::{DedupMode, MachineVersion, Millis, QueueName, Settings, SettingsPatch, VhostName};
-use quorate_node::{Broker, BrokerError, Reason};
+use quorate_node::types::VhostName;
+use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
 use crate::{answer_size, convert};

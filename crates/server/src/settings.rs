@@ -226,7 +226,7 @@ pub(crate) struct Settings {
     /// Leases held through an unreachable node are released after this time [default: 10s]
     #[arg(long, value_name = "DURATION")]
     pub(crate) node_down_after: Option<Duration>,
-    /// Newest machine version that this node agrees to. Set it to the version in force
+    /// Newest machine version that this node agrees to, 6 or 7. Set it to the version in force
     /// to keep a rollback possible after an upgrade [default: the newest]
     #[arg(long, value_name = "N")]
     pub(crate) machine_version_max: Option<u8>,

@@ -7,9 +7,8 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, bail, ensure};
 use quorate_amqp_client::Url;
 use quorate_amqp_client::v1::types::performatives::Transfer;
-use quorate_amqp_client::v1::{Connection, Delivery, Event, Link, Message, Refusal, queue_address};
+use quorate_amqp_client::v1::{Connection, Delivery, Event, Link, Message, queue_address};
 use quorate_client::Client;
-use quorate_test_cluster::Cluster;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 

@@ -19,7 +19,7 @@ use serde_amqp::primitives::{Array, Symbol};
 
 use super::error::{INVALID_FIELD, UNAUTHORIZED_ACCESS, violation};
 use super::frame::{self, Layer};
-use crate::error::{Code, Fault, Result};
+use crate::error::{Fault, Result};
 use crate::handshake::{authenticate, connect, plain};
 use crate::sasl::{Mechanism, Sasl};
 use crate::wire::{FRAME_MAX, Wire};

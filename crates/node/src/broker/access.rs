@@ -10,7 +10,7 @@ use quorate_core::command::Command;
 use quorate_core::ids::{ExchangeName, Millis, RequestId, ShardId, TokenName, UserName, VhostName};
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::{Quota, QuotaOwner};
-use quorate_core::vhost::{DEFAULT_QUEUE_TYPE, VhostInfo};
+use quorate_core::vhost::VhostInfo;
 use quorate_core::{Partial, StateMachine};
 
 use super::{Broker, SetupStep};

@@ -14,7 +14,7 @@ use crate::access::MembershipChange;
 use crate::common::config::Limits;
 use crate::common::error::BrokerError;
 use crate::controllers::step_check::{CriticalGroup, Step};
-use crate::groups::{RaftGroups, wire};
+use crate::groups::RaftGroups;
 use crate::services::events::ClusterEvent;
 
 /// The check waits for nodes that do not answer, and for replicas to catch up.

@@ -4,7 +4,7 @@
 
 use futures_util::future::join_all;
 use quorate_core::browse::Filter;
-use quorate_core::command::{Operation, Selector};
+use quorate_core::command::{Command, Operation, Selector};
 use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 

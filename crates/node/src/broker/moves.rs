@@ -1,6 +1,5 @@
 //! An operator's calls for moves of queues and exchanges to another placement.
 
-use quorate_core::MachineVersion;
 use quorate_core::access::Role;
 use quorate_core::ids::{Millis, PlacementName, ShardId, VhostName};
 use quorate_core::outcome::Rejection;

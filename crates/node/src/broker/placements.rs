@@ -1,6 +1,5 @@
 //! An operator's calls for placements and their shards.
 
-use quorate_core::MachineVersion;
 use quorate_core::access::Role;
 use quorate_core::ids::{PlacementName, RequestId, VhostName};
 use quorate_core::limits::PARTITIONS_MAX;

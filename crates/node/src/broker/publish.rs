@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::MachineVersion;
 use quorate_core::command::{Command, Target};
 use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::outcome::{Rejection, Reply};

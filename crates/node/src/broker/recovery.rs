@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
+use quorate_core::StateMachine;
 use quorate_core::access::Role;
 use quorate_core::command::{Destination, Target};
 use quorate_core::fork::Fork;
 use quorate_core::ids::{Millis, NodeId, Timestamp};
 use quorate_core::sites::SiteChange;
-use quorate_core::{MachineVersion, StateMachine};
 
 use super::Broker;
 use crate::access::Action;

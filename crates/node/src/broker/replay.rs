@@ -9,7 +9,6 @@ use std::fmt;
 use std::str::FromStr;
 
 use futures_util::future::BoxFuture;
-use quorate_core::MachineVersion;
 use quorate_core::browse::Filter;
 use quorate_core::command::Target;
 use quorate_core::ids::{QueueId, QueueName, RequestId, ShardId, Timestamp};

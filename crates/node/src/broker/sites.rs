@@ -3,13 +3,11 @@
 use futures_util::future::BoxFuture;
 use quorate_core::access::Role;
 use quorate_core::ids::NodeId;
-use quorate_core::sites::SiteChange;
 
 use super::Broker;
 use crate::access::MembershipChange;
 use crate::common::error::BrokerError;
-use crate::controllers::sites::{SitesView, site_command};
-use crate::shard::upgrade;
+use crate::controllers::sites::SitesView;
 
 impl Broker {
     /// Zones and standbys, as this node knows them.

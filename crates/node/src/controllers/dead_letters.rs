@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_core::StateMachine;
 use quorate_core::command::{
     Command, CopyLimits, Destination, LocatedLetters, Locations, StoredFields, UnreadLetter,
 };
 use quorate_core::ids::{ExchangeName, QueueId, VhostName};
 use quorate_core::placement::ShardChange;
-use quorate_core::{MachineVersion, StateMachine};
 use tokio::time::Instant;
 
 use crate::common::content::{AmqpRouting, Content};

@@ -4,10 +4,10 @@
 //! request again by its own copy of the root, which is then at least as new. It refuses what belongs elsewhere as [`Rejection::REROUTE`].
 //! The origin treats that like the refusal of a [move](super::moving): it catches up with the root, and routes the request again.
 
-use quorate_core::command::{Command, DEFAULT_EXCHANGE, Request, Subject};
+use quorate_core::StateMachine;
+use quorate_core::command::{Command, Request, Subject};
 use quorate_core::ids::ShardId;
-use quorate_core::outcome::{Published, Rejection, Reply};
-use quorate_core::{MachineVersion, StateMachine};
+use quorate_core::outcome::{Rejection, Reply};
 
 use super::RaftGroups;
 use super::member::Member;
@@ -205,12 +205,10 @@ mod tests {
 
     use quorate_core::Meta;
     use quorate_core::command::{NewMessage, Publish};
-    use quorate_core::ids::{ClientId, MessageId, QueueName, RequestId, SessionId, Timestamp};
-    use quorate_core::outcome::Settled;
+    use quorate_core::ids::{ClientId, QueueName, RequestId, SessionId, Timestamp};
 
     use super::*;
     use crate::common::caller::Caller;
-    use crate::common::position::Position;
 
     fn publish() -> Publish {
         Publish::to_queue(QueueName::new("jobs").unwrap(), vec![NewMessage::default()])

@@ -11,7 +11,7 @@ use quorate_core::outcome::Rejection;
 use crate::access::{Action, is_secret};
 use crate::broker::Broker;
 use crate::common::error::BrokerError;
-use crate::shard::stats::{PAGE_SIZE, QueueFinding, Range, Sample, Traffic, zeros};
+use crate::shard::stats::{PAGE_SIZE, QueueFinding, Range, Sample, zeros};
 
 /// The findings for the queues of all vhosts that the caller may see: by severity, and then the most messages first.
 /// Any node serves it, after it has caught up with the leader.

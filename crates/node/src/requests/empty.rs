@@ -8,7 +8,7 @@ use quorate_core::command::{Command, Destination};
 use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{DeleteCheckStep, PlacementChange};
-use quorate_core::{MachineVersion, QueueCounts, QueueView, StateMachine};
+use quorate_core::{QueueCounts, QueueView, StateMachine};
 
 use super::summary::{Scope, stored};
 use super::{InOutage, Requester};

@@ -3,9 +3,8 @@
 //! A redrive selects messages in the leader's state and then proposes one command that lists them. A message
 //! that has changed in between is refused individually.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use quorate_core::MachineVersion;
 use quorate_core::browse::Filter;
 use quorate_core::command::{Command, CopyId, Operation, Selector};
 use quorate_core::ids::{MessageId, QueueName, RequestId};

@@ -4,7 +4,6 @@
 //! between that check and the commit, or a group fails then, the outcome is unknown.
 
 use futures_util::future::try_join_all;
-use quorate_core::MachineVersion;
 use quorate_core::command::{Command, Settlement};
 use quorate_core::ids::{RequestId, ShardId};
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_core::WallOffset;
 use quorate_core::command::Command;
 use quorate_core::ids::Timestamp;
-use quorate_core::{MachineVersion, WallOffset};
 use quorate_raft::{Clock, Consensus, RunningTime};
 
 use crate::shard::Shard;

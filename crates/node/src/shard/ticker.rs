@@ -11,9 +11,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::StateMachine;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{Millis, Timestamp};
-use quorate_core::{MachineVersion, StateMachine};
 use tokio::time::Instant;
 
 use crate::shard::Shard;

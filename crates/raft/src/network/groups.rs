@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::RwLock;
-use quorate_core::ids::{NodeId, ShardId, Timestamp};
+use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::ShardRecord;
 use quorate_core::{MachineVersion, WallOffset};
 use quorate_proto::internal as wire;

@@ -9,7 +9,6 @@ use quorate_core::command::{Command, SettingsPatch, Settlement};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueName};
 use quorate_core::outcome::Reply;
-use quorate_core::{MachineVersion, StateMachine};
 
 use super::Connection;
 use crate::broker::{ReadOptions, StreamReader};

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_core::MachineVersion;
 use quorate_core::access::Role;
 use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, PlacementName, ShardId};

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::MachineVersion;
 use quorate_core::command::Command;
 use quorate_core::ids::Millis;
 use quorate_core::placement::{DeleteCheckStep, PlacementChange};

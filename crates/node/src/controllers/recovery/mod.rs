@@ -17,7 +17,6 @@ mod warnings;
 
 use std::collections::BTreeSet;
 
-use quorate_core::MachineVersion;
 use quorate_core::ids::{NodeId, PlacementName, ShardId, Timestamp};
 use quorate_core::placement::PlacementChange;
 use quorate_core::sites::SiteChange;

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_core::StateMachine;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{QueueId, ShardId};
 use quorate_core::limits::DEFINITIONS_PER_ENTRY_MAX;
 use quorate_core::placement::{Division, Excess, ShardChange, Share};
-use quorate_core::{MachineVersion, StateMachine};
 use tokio::time::Instant;
 
 use crate::groups::Member;

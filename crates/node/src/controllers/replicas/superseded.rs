@@ -1,6 +1,5 @@
 //! Keeps the directories that a recovery has superseded, because they may have confirmed messages that their shard lacks.
 
-use quorate_core::MachineVersion;
 use quorate_core::sites::SiteChange;
 
 use super::{PROPOSE_WITHIN, Replicas};

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::MachineVersion;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_core::placement::Placements;
 use quorate_core::sites::{SiteChange, Sites};

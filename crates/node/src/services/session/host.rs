@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use quorate_core::StateMachine;
 use quorate_core::ids::{ConsumerId, SessionId, ShardId};
-use quorate_core::{MachineVersion, StateMachine};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::MachineVersion;
 use quorate_core::command::Request;
 use quorate_core::ids::{NodeId, RequestId, SessionId, ShardId};
 use quorate_core::outcome::Reply;
@@ -27,7 +26,7 @@ use quorate_raft::{Consensus, Leadership};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 pub(crate) use self::stream::IdleStreams;
 use crate::common::caller::Caller;

@@ -25,12 +25,11 @@ mod series;
 mod unroutable;
 pub(crate) mod usage;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::QueueProbe;
-use quorate_core::ids::{QueueId, QueueName};
+use quorate_core::ids::QueueName;
 
 pub use self::findings::{FindingKind, QueueFinding};
 pub(crate) use self::flow::Flow;
