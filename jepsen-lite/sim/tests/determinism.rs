@@ -150,51 +150,47 @@ struct Echo;
 #[tonic::async_trait]
 impl Forward for Echo {
     async fn read_index(&self, _: Request<ReadIndexRequest>) -> Result<Response<ReadIndexResponse>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     async fn holds_session(
         &self,
         _: Request<HoldsSessionRequest>,
     ) -> Result<Response<HoldsSessionResponse>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     async fn broadcast(&self, _: Request<BroadcastRequest>) -> Result<Response<BroadcastResponse>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     async fn count_subscribers(
         &self,
         _: Request<CountSubscribersRequest>,
     ) -> Result<Response<CountSubscribersResponse>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     type RelayStream = tonic::Streaming<RelayBytes>;
 
     async fn relay(&self, _: Request<Self::RelayStream>) -> Result<Response<Self::RelayStream>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     async fn report(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
-    }
-
-    async fn query(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     async fn activity(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     async fn stream_readers(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     async fn critical_groups(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     type HostSessionStream = tonic::Streaming<ShardMessage>;
@@ -203,7 +199,7 @@ impl Forward for Echo {
         &self,
         _: Request<Self::HostSessionStream>,
     ) -> Result<Response<Self::HostSessionStream>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     type BackUpShardStream = tonic::Streaming<ShardMessage>;
@@ -212,7 +208,7 @@ impl Forward for Echo {
         &self,
         _: Request<ShardMessage>,
     ) -> Result<Response<Self::BackUpShardStream>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
     type ProposeEachStream = tonic::Streaming<ForwardResponse>;
@@ -221,17 +217,17 @@ impl Forward for Echo {
         &self,
         _: Request<tonic::Streaming<ForwardRequest>>,
     ) -> Result<Response<Self::ProposeEachStream>, Status> {
-        Err(Status::unimplemented("this test only proposes"))
+        Err(Status::unimplemented("this test only queries"))
     }
 
-    async fn propose(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {
-        let bytes = request.into_inner().batch;
+    async fn query(&self, request: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
+        let bytes = request.into_inner().payload;
         let pause = rand::random_range(0..5);
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if bytes.len().is_multiple_of(7) {
             return Err(Status::unavailable("a multiple of seven"));
         }
-        Ok(Response::new(ForwardResponse { result: None }))
+        Ok(Response::new(ShardMessage::default()))
     }
 }
 
@@ -275,11 +271,11 @@ async fn ask(network: Network, from: Host, to: Host, trace: Trace, answers: Arc<
             let mut client = ForwardClient::new(channel.clone());
             let length = rand::random_range(1..50_000);
             calls.spawn(async move {
-                let request = ForwardRequest {
-                    batch: vec![7; length].into(),
-                    ..ForwardRequest::default()
+                let request = ShardMessage {
+                    payload: vec![7; length].into(),
+                    ..ShardMessage::default()
                 };
-                client.propose(request).await
+                client.query(request).await
             });
         }
         while let Some(answer) = calls.join_next().await {
