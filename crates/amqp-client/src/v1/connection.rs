@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
-use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use bytes::Bytes;
 use fe2o3_amqp_types::definitions::{Error, Handle, ReceiverSettleMode, Role, SenderSettleMode};
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Source, Target};
 use fe2o3_amqp_types::performatives::{Attach, Close, Detach, Disposition, Flow, Performative, Transfer};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 use serde::Serialize;
 use serde_amqp::Value;
 use tokio::time::timeout;
@@ -132,15 +132,14 @@ pub fn exchange_address(exchange: &str, key: &str) -> String {
     }
 }
 
-fn percent_encoded(name: &str) -> String {
-    let mut encoded = String::new();
-    for byte in name.bytes() {
-        match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            true => encoded.push(byte.into()),
-            false => write!(encoded, "%{byte:02X}").expect("memory takes all that is written"),
-        }
-    }
-    encoded
+fn percent_encoded(name: &str) -> PercentEncode<'_> {
+    /// All but the unreserved characters of RFC 3986.
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'_')
+        .remove(b'~');
+    utf8_percent_encode(name, ENCODED)
 }
 
 impl Connection {
