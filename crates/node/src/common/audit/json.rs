@@ -1,50 +1,52 @@
-//! JSON text whose fields stay in the order in which they are given.
+//! JSON objects whose fields stay in the order in which they are given. `serde_json::Map` would sort them.
 
-use std::fmt::{self, Display, Write as _};
+use std::fmt::Display;
 
-/// The text of one value.
-pub(super) struct Json(String);
+use serde::{Serialize, Serializer};
+use serde_json::value::{RawValue, to_raw_value};
 
-/// The fields of an object, each with a comma in front.
 #[derive(Default)]
-pub(super) struct Object(String);
+pub(super) struct Object(Vec<(&'static str, Box<RawValue>)>);
 
 /// Builds an [`Object`] of the fields that are not null.
 macro_rules! object {
     ($($name:ident: $value:expr),* $(,)?) => {
-        $crate::common::audit::json::Object::default()$(.with(stringify!($name), $value.into()))*
+        $crate::common::audit::json::Object::default()$(.with(stringify!($name), $value))*
     };
 }
 pub(super) use object;
 
-const NULL: &str = "null";
-
 /// A string. Random 64-bit ids are strings too, because some readers round numbers.
-pub(super) fn text(value: impl Display) -> Json {
-    Json(serde_json::Value::String(value.to_string()).to_string())
+pub(super) fn text(value: impl Display) -> String {
+    value.to_string()
 }
 
-pub(super) fn list<T: Into<Json>>(items: impl IntoIterator<Item = T>) -> Json {
-    let items = Vec::from_iter(items.into_iter().map(|item| item.into().0));
-    Json(format!("[{}]", items.join(",")))
+pub(super) fn list<T>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    Vec::from_iter(items)
 }
 
 /// Null instead of zero, false, or an empty string or list.
-pub(super) fn unless_empty(value: impl Into<Json>) -> Option<Json> {
-    Some(value.into()).filter(|value| !matches!(&value.0[..], "0" | "false" | "\"\"" | "[]"))
+pub(super) fn unless_empty(value: impl Serialize) -> Option<Box<RawValue>> {
+    Some(encode(value)).filter(|value| !matches!(value.get(), "0" | "false" | "\"\"" | "[]"))
+}
+
+pub(super) fn encode(value: impl Serialize) -> Box<RawValue> {
+    to_raw_value(&value).expect("the keys of a record are strings")
 }
 
 impl Object {
-    pub(super) fn with(mut self, name: &str, Json(value): Json) -> Self {
-        if value != NULL {
-            write!(self.0, ",\"{name}\":{value}").expect("writing to a String cannot fail");
+    pub(super) fn with(mut self, name: &'static str, value: impl Serialize) -> Self {
+        let value = encode(value);
+        if value.get() != "null" {
+            self.0.push((name, value));
         }
         self
     }
 
     /// Appends the fields of another.
-    pub(super) fn and(self, other: Self) -> Self {
-        Self(self.0 + &other.0)
+    pub(super) fn and(mut self, other: Self) -> Self {
+        self.0.extend(other.0);
+        self
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -52,31 +54,8 @@ impl Object {
     }
 }
 
-impl Display for Object {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{{{}}}", self.0.trim_start_matches(','))
+impl Serialize for Object {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(name, value)| (name, value)))
     }
 }
-
-impl From<&str> for Json {
-    fn from(value: &str) -> Self {
-        text(value)
-    }
-}
-
-impl<T: Into<Self>> From<Option<T>> for Json {
-    fn from(value: Option<T>) -> Self {
-        value.map_or_else(|| Self(NULL.to_owned()), Into::into)
-    }
-}
-
-macro_rules! displayed_as_json {
-    ($($type:ty),*) => {$(
-        impl From<$type> for Json {
-            fn from(value: $type) -> Self {
-                Self(value.to_string())
-            }
-        }
-    )*};
-}
-displayed_as_json!(bool, u8, u16, u32, u64, usize, i64, Object);

@@ -27,7 +27,7 @@ use quorate_raft::{BeforeReply, Payload};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use self::file::AuditFile;
-use self::json::{Json, Object, list, object, text, unless_empty};
+use self::json::{Object, encode, list, object, text, unless_empty};
 use crate::common::content::Content;
 
 /// It changes only when a reader of the previous format would misread a record. New fields and kinds do not change it.
@@ -85,7 +85,7 @@ impl Audit {
 
     fn record(&self, record: impl FnOnce() -> Object) {
         if let Some(sink) = &self.sink {
-            sink.record(&record().to_string());
+            sink.record(encode(record()).get());
         }
     }
 }
@@ -124,7 +124,7 @@ fn payload(payload: Payload<'_>, state: &StateMachine, shard: ShardId) -> Object
 }
 
 /// Lets a checker find the id of a message whose protocol returns none. Empty for a content that is no message.
-fn body_digest(content: &Bytes) -> Json {
+fn body_digest(content: &Bytes) -> String {
     match Content::decode(content) {
         Ok(content) => text(format_args!("{:016x}", xxh3_64(&content.body))),
         Err(_) => text(""),

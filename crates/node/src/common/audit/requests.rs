@@ -13,7 +13,7 @@ use quorate_core::placement::{MoveStep, PlacementChange, ShardChange};
 use quorate_core::rate_limit::Rate;
 use quorate_core::schedule::{OccurrenceResult, ScheduleChange, Timing};
 
-use super::json::{Json, Object, list, object, text, unless_empty};
+use super::json::{Object, list, object, text, unless_empty};
 use crate::common::error::Reason;
 
 /// `repeats` is the index of the entry that executed a retried request.
@@ -34,7 +34,7 @@ pub(super) fn request(
 }
 
 /// The name of the command's variant. Several variants can share a kind.
-fn variant(command: &Command) -> Json {
+fn variant(command: &Command) -> String {
     /// A derived `Debug` writes that name first. The error stops it there.
     struct FirstWrite(String);
     impl fmt::Write for FirstWrite {
@@ -45,7 +45,7 @@ fn variant(command: &Command) -> Json {
     }
     let mut name = FirstWrite(String::new());
     fmt::write(&mut name, format_args!("{command:?}")).expect_err("the first write fails");
-    text(name.0)
+    name.0
 }
 
 fn refused<T>(outcome: &Result<T, Rejection>) -> Option<&'static str> {
@@ -59,7 +59,7 @@ fn command(command: &Command, reply: Option<&Reply>, state: &StateMachine) -> (&
     };
     let of_session = |session: &SessionId, epoch: &u64| object! { session: text(session.0), epoch: *epoch };
     let of_node = |node: &NodeId, it: &Incarnation| object! { node: text(node.0), incarnation: it.0 };
-    let access = |change: Json| ("change-access", object! { change: change });
+    let access = |change: String| ("change-access", object! { change: change });
     match command {
         Command::Publish(asked) | Command::Offer(asked) => {
             let published = match reply {
@@ -398,7 +398,7 @@ fn occurrence(asked: Option<&Publish>, reply: Option<&Reply>) -> Object {
 }
 
 /// The items of a request, each with its result unless the request was refused.
-fn each<T, R>(items: &[T], results: &[R], convert: fn(&T, Option<&R>) -> Object) -> Json {
+fn each<T, R>(items: &[T], results: &[R], convert: fn(&T, Option<&R>) -> Object) -> Vec<Object> {
     list(
         (0..)
             .zip(items)
