@@ -34,12 +34,11 @@ const NOT_A_SECRET: &str =
     "the cluster secret must be one line of text; `quorate secret new FILE` writes one";
 
 fn read(file: &Path) -> Result<String, String> {
-    let decoded = File::open(file).and_then(text::decode);
+    let decoded = File::open(file).map(text::decode);
     match decoded.and_then(|text| io::read_to_string(text.take(FILE_BYTES_MAX + 1))) {
         Ok(text) if text.len() as u64 <= FILE_BYTES_MAX => Ok(text),
-        Err(error) if error.kind() != io::ErrorKind::InvalidData => {
-            Err(format!("cannot read the cluster secret: {error}"))
-        }
-        _ => Err(NOT_A_SECRET.to_owned()),
+        Ok(_) => Err(NOT_A_SECRET.to_owned()),
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(format!("{error} ({NOT_A_SECRET})")),
+        Err(error) => Err(format!("cannot read the cluster secret: {error}")),
     }
 }

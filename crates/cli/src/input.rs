@@ -21,17 +21,15 @@ pub(crate) fn open(path: &Path) -> Result<Box<dyn io::Read + Send>, Failure> {
 
 /// Opens text, which may be UTF-16.
 pub(crate) fn open_text(path: &Path) -> Result<impl BufRead + Send + use<>, Failure> {
-    text::decode(open(path)?).map_err(failed(path))
+    open(path).map(text::decode)
 }
 
 /// The password or token in the first line of a text.
-pub(crate) fn read_secret(input: impl io::Read + Send + 'static) -> io::Result<Option<String>> {
-    let line = text::lines(text::decode(input)?, SECRET_BYTES_MAX)
+pub(crate) fn read_secret(input: impl io::Read) -> io::Result<Option<String>> {
+    let line = text::lines(text::decode(input), SECRET_BYTES_MAX)
         .next()
         .transpose()?;
-    line.map(String::from_utf8)
-        .transpose()
-        .map_err(|_| io::Error::other("the text is not UTF-8"))
+    Ok(line.map(|line| String::from_utf8(line).expect("decoded text is UTF-8")))
 }
 
 pub(crate) fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {
@@ -46,17 +44,17 @@ pub(crate) fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure
             path.display()
         )));
     }
-    String::from_utf8(bytes).map_err(|error| {
-        Failure::Usage(format!(
-            "{} is not UTF-8 text ({error}); save it as UTF-8",
-            path.display()
-        ))
-    })
+    Ok(String::from_utf8(bytes).expect("decoded text is UTF-8"))
 }
 
+/// Invalid text is a usage error.
 pub(crate) fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
-    Failure::io(match path == Path::new("-") {
-        true => "read standard input".to_owned(),
-        false => format!("read {}", path.display()),
-    })
+    let name = match path == Path::new("-") {
+        true => "standard input".to_owned(),
+        false => path.display().to_string(),
+    };
+    move |error| match error.kind() {
+        io::ErrorKind::InvalidData => Failure::Usage(format!("{name}: {error}")),
+        _ => Failure::io(format!("read {name}"))(error),
+    }
 }

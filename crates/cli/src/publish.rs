@@ -133,7 +133,7 @@ fn lines(path: &Path) -> Result<impl Iterator<Item = Result<(u64, Bytes), Failur
     Ok((1..).zip(lines).filter_map(move |(number, line)| match line {
         Ok(line) if line.trim_ascii().is_empty() => None,
         Ok(line) => Some(Ok((number, line.into()))),
-        Err(error) if error.kind() == ErrorKind::InvalidData => {
+        Err(error) if error.kind() == ErrorKind::FileTooLarge => {
             Some(Err(too_large(&format!("line {number}"))))
         }
         Err(error) => Some(Err(input::failed(path)(error))),

@@ -11,7 +11,7 @@ const BYTES_MAX: u64 = 16 << 20;
 /// The text as UTF-8, with LF as its line end.
 pub(crate) fn read(path: &Path) -> Result<String, String> {
     let mut text = String::new();
-    let decoded = File::open(path).and_then(quorate_values::text::decode);
+    let decoded = File::open(path).map(quorate_values::text::decode);
     match decoded.and_then(|file| file.take(BYTES_MAX + 1).read_to_string(&mut text)) {
         Ok(count) if count as u64 <= BYTES_MAX => Ok(text.replace("\r\n", "\n").replace('\r', "\n")),
         Ok(_) => Err(format!(

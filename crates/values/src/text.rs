@@ -1,46 +1,29 @@
-//! Text files as editors save them: UTF-8 or UTF-16, with or without a byte order mark, and with any line ends.
+//! Text files as editors save them: UTF-8, or UTF-16 with a byte order mark, and with any line ends.
 
-use std::io::{self, BufRead, BufReader, Cursor, Read};
+use std::collections::VecDeque;
+use std::io::{self, BufRead, BufReader, Read};
 
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs::{Decoder, DecoderResult, UTF_8};
 
-/// The encoding is detected from at most this many bytes.
-const SAMPLE_BYTES_MAX: usize = 64 << 10;
+/// The input is decoded and checked in pieces of at most this size.
+const PIECE_BYTES_MAX: usize = 64 << 10;
 
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
-
-/// Removes a byte order mark, and converts UTF-16 to UTF-8. Any other input passes unchanged.
+/// The text as UTF-8, without its byte order mark. Input without a mark must be UTF-8.
 ///
-/// # Errors
-///
-/// If the input cannot be read, or is UTF-32.
-pub fn decode(mut input: impl Read + Send + 'static) -> io::Result<Box<dyn BufRead + Send>> {
-    let mut start = sample(&mut input)?;
-    match start[..] {
-        // A terminal would wait for more after its end of input.
-        [] => return Ok(Box::new(io::empty())),
-        [0xff, 0xfe, 0, 0, ..]
-        | [0, 0, 0xfe, 0xff, ..]
-        | [b' '..=b'~', 0, 0, 0, 1..=b'~', 0, 0, 0, ..]
-        | [0, 0, 0, b' '..=b'~', 0, 0, 0, 1..=b'~', ..] => {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "the text is UTF-32; save it as UTF-8",
-            ));
-        }
-        _ if start.starts_with(UTF8_MARK) => start = start.split_off(UTF8_MARK.len()),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => return Ok(from_utf16(start, input)),
-        _ => {
-            if let Some(mark) = missing_utf16_mark(&start) {
-                return Ok(from_utf16([&mark[..], &start].concat(), input));
-            }
-        }
-    }
-    Ok(Box::new(BufReader::new(Cursor::new(start).chain(input))))
+/// A read fails with the kind [`InvalidData`](io::ErrorKind::InvalidData) if the input is malformed or has a zero
+/// character. Other encodings of ASCII are well-formed UTF-8 with zeros, and would otherwise be misread.
+pub fn decode(input: impl Read) -> impl BufRead {
+    BufReader::new(TextReader {
+        input,
+        decoder: UTF_8.new_decoder(),
+        input_bytes: 0,
+        has_ended: false,
+        decoded: VecDeque::new(),
+    })
 }
 
 /// The lines of a text, without their ends: LF, CRLF or CR. A line is returned as soon as it ends, so the text may be a
-/// slow pipe. One that exceeds `bytes_max` is an error of the kind [`InvalidData`](io::ErrorKind::InvalidData).
+/// slow pipe. One that exceeds `bytes_max` is an error of the kind [`FileTooLarge`](io::ErrorKind::FileTooLarge).
 pub fn lines(text: impl BufRead, bytes_max: usize) -> impl Iterator<Item = io::Result<Vec<u8>>> {
     let mut reader = LineReader {
         text,
@@ -73,61 +56,59 @@ pub fn lookalike(line: &str) -> Option<String> {
     })
 }
 
-/// Reads the start of the input, without waiting for more than its first line.
-fn sample(input: &mut impl Read) -> io::Result<Vec<u8>> {
-    let (mut bytes, mut len) = (vec![0; SAMPLE_BYTES_MAX], 0);
-    while len < bytes.len() && !bytes[..len].iter().copied().any(is_line_end) {
-        match input.read(&mut bytes[len..]) {
-            Ok(0) => break,
-            Ok(more) => len += more,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+struct TextReader<R> {
+    input: R,
+    decoder: Decoder,
+    /// The bytes that the decoder has consumed.
+    input_bytes: usize,
+    /// The input has ended or is invalid. A terminal would wait for more if it were read again.
+    has_ended: bool,
+    decoded: VecDeque<u8>,
+}
+
+impl<R: Read> Read for TextReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.decoded.is_empty() && !self.has_ended {
+            self.decode_piece()?;
         }
-    }
-    bytes.truncate(len);
-    Ok(bytes)
-}
-
-/// `start` begins with a byte order mark.
-fn from_utf16(start: Vec<u8>, rest: impl Read + Send + 'static) -> Box<dyn BufRead + Send> {
-    let decoder = DecodeReaderBytesBuilder::new()
-        .strip_bom(true)
-        .build(Cursor::new(start).chain(rest));
-    Box::new(BufReader::new(decoder))
-}
-
-/// Recognizes UTF-16 by its ASCII characters, each of which has a zero byte. In other scripts those are only the spaces
-/// and line ends, which are too few to tell UTF-16 from UTF-8 with a stray zero, so UTF-8 must be ruled out too.
-fn missing_utf16_mark(sample: &[u8]) -> Option<[u8; 2]> {
-    let is_text = |character: char| !character.is_control() || character.is_whitespace();
-    let may_be_utf8 = sample.utf8_chunks().nth(1).is_none()
-        && String::from_utf8_lossy(sample)
-            .chars()
-            .all(|character| character == '\0' || is_text(character));
-    let line_end_bytes = sample.iter().filter(|byte| is_line_end(**byte)).count();
-    let score = |unit: fn([u8; 2]) -> u16| {
-        let units = sample.as_chunks().0.iter().copied().map(unit);
-        // From Greek to Arabic, the high byte of a letter is a control character.
-        let is_one_word = sample.len() >= 6 && units.clone().all(|unit| (0x370..0x700).contains(&unit));
-        let ascii: Vec<u8> = units
-            .filter_map(|unit| u8::try_from(unit).ok().filter(u8::is_ascii))
-            .collect();
-        let spaces = ascii.iter().filter(|byte| byte.is_ascii_whitespace()).count();
-        let line_ends = ascii.iter().filter(|byte| is_line_end(**byte)).count();
-        let is_mostly_ascii = ascii.len() > sample.len() / 4;
-        let is_other_script = spaces > 0 && (!may_be_utf8 || line_ends == line_end_bytes);
-        let is_binary = ascii.iter().any(|byte| *byte < b'\t');
-        (!is_binary && (is_mostly_ascii || is_other_script || is_one_word)).then_some((spaces, ascii.len()))
-    };
-    match (score(u16::from_le_bytes), score(u16::from_be_bytes)) {
-        (None, None) => None,
-        (little, big) if little >= big => Some([0xff, 0xfe]),
-        _ => Some([0xfe, 0xff]),
+        self.decoded.read(buffer)
     }
 }
 
-fn is_line_end(byte: u8) -> bool {
-    matches!(byte, b'\n' | b'\r')
+impl<R: Read> TextReader<R> {
+    /// It reads only once, so that a slow pipe delays no complete line.
+    fn decode_piece(&mut self) -> io::Result<()> {
+        let mut piece = vec![0; PIECE_BYTES_MAX];
+        let len = self.input.read(&mut piece)?;
+        self.has_ended = len == 0;
+
+        let capacity = self.decoder.max_utf8_buffer_length_without_replacement(len);
+        let mut text = String::with_capacity(capacity.expect("a piece is small"));
+        let (result, consumed) =
+            (self.decoder).decode_to_string_without_replacement(&piece[..len], &mut text, self.has_ended);
+        self.input_bytes += consumed;
+
+        let cause = match result {
+            _ if text.contains('\0') => {
+                "has a zero byte, so it may be UTF-32, or UTF-16 without a byte order mark".to_owned()
+            }
+            DecoderResult::Malformed(malformed, after) => {
+                let offset = self.input_bytes - usize::from(malformed + after);
+                format!(
+                    "is not valid {} at offset {offset}",
+                    self.decoder.encoding().name()
+                )
+            }
+            DecoderResult::OutputFull => unreachable!("the capacity is that of the worst case"),
+            DecoderResult::InputEmpty => {
+                self.decoded = text.into_bytes().into();
+                return Ok(());
+            }
+        };
+        self.has_ended = true;
+        let problem = format!("the text {cause}; save it as UTF-8");
+        Err(io::Error::new(io::ErrorKind::InvalidData, problem))
+    }
 }
 
 struct LineReader<R> {
@@ -150,14 +131,14 @@ impl<R: BufRead> LineReader<R> {
                 self.text.consume(1);
                 continue;
             }
-            let end = buffer.iter().copied().position(is_line_end);
+            let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
             let len = end.unwrap_or(buffer.len());
             line.extend_from_slice(&buffer[..len]);
             self.is_after_cr = buffer.get(len) == Some(&b'\r');
             self.text.consume(len + usize::from(end.is_some()));
             if line.len() > self.bytes_max {
                 let problem = format!("a line has more than {} bytes", self.bytes_max);
-                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+                return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
             }
             if end.is_some() {
                 return Ok(Some(line));
@@ -170,38 +151,71 @@ impl<R: BufRead> LineReader<R> {
 mod tests {
     use super::*;
 
-    fn decoded(bytes: &[u8]) -> io::Result<Vec<u8>> {
-        decode(Cursor::new(bytes.to_vec()))?.bytes().collect()
+    const TEXTS: [&str; 5] = ["a", "one\r\ntwo", "привет\n", "一上\n注文\n", "😀\r😀\r"];
+
+    fn utf16(text: &str) -> [Vec<u8>; 2] {
+        [u16::to_le_bytes, u16::to_be_bytes].map(|bytes| text.encode_utf16().flat_map(bytes).collect())
+    }
+
+    fn utf32(text: &str) -> [Vec<u8>; 2] {
+        [u32::to_le_bytes, u32::to_be_bytes]
+            .map(|bytes| text.chars().map(u32::from).flat_map(bytes).collect())
+    }
+
+    /// The error that comes instead of the first line.
+    fn refusal(bytes: &[u8]) -> String {
+        let error = lines(decode(bytes), 100).next().unwrap().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::InvalidData);
+        error.to_string()
     }
 
     #[test]
-    fn every_encoding_is_read_with_and_without_a_mark() {
-        for text in [
-            "",
-            "a",
-            "one\r\ntwo",
-            "привет",
-            "привет мир",
-            "你好\n",
-            "一上\n注文\n",
-            "😀\r😀\r",
-        ] {
-            for saved in [text.to_owned(), format!("\u{feff}{text}")] {
-                let little = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
-                let big = saved.encode_utf16().flat_map(u16::to_be_bytes).collect();
-                for bytes in [little, big, saved.into_bytes()] {
-                    assert_eq!(decoded(&bytes).unwrap(), text.as_bytes(), "{bytes:?}");
+    fn utf8_and_marked_utf16_are_read_wherever_a_read_ends() {
+        for text in TEXTS.into_iter().chain([""]) {
+            let marked = format!("\u{feff}{text}");
+            let [little, big] = utf16(&marked);
+            for bytes in [&little, &big, marked.as_bytes(), text.as_bytes()] {
+                for end in 0..=bytes.len() {
+                    let (first, second) = bytes.split_at(end);
+                    let read = io::read_to_string(decode(first.chain(second)));
+                    assert_eq!(read.unwrap(), text, "{first:?} {second:?}");
                 }
             }
         }
     }
 
     #[test]
-    fn other_bytes_pass_unchanged_and_utf32_is_refused() {
-        for bytes in [&b"a\0b\n"[..], b"ab\0\ncd\n", b"caf\xe9\n", b"\x01\0\x02\0\n"] {
-            assert_eq!(decoded(bytes).unwrap(), bytes);
+    fn utf32_and_unmarked_utf16_are_refused() {
+        for text in TEXTS {
+            let marked = format!("\u{feff}{text}");
+            for bytes in [utf16(text), utf32(text), utf32(&marked)].concat() {
+                assert!(refusal(&bytes).ends_with("; save it as UTF-8"), "{bytes:?}");
+            }
         }
-        assert!(decoded(b"\xff\xfe\0\0a\0\0\0").is_err());
+        assert!(refusal(b"a\0\n\0").contains("UTF-16 without a byte order mark"));
+    }
+
+    #[test]
+    fn a_malformed_character_is_refused_with_its_offset() {
+        for (bytes, cause) in [
+            (&b"caf\xe9\n"[..], "UTF-8 at offset 3"),
+            (b"caf\xc3", "UTF-8 at offset 3"),
+            (b"\xff", "UTF-8 at offset 0"),
+            (b"\xef\xbb\xbfa\xff", "UTF-8 at offset 4"),
+            (b"\xff\xfea\0\0\xd8a\0", "UTF-16LE at offset 4"),
+            (b"\xfe\xff\0a\0", "UTF-16BE at offset 4"),
+        ] {
+            assert_eq!(
+                refusal(bytes),
+                format!("the text is not valid {cause}; save it as UTF-8")
+            );
+        }
+    }
+
+    #[test]
+    fn a_line_does_not_wait_for_the_next_read() {
+        let first = lines(decode(b"a\n".chain(&b"\xff"[..])), 100).next();
+        assert_eq!(first.unwrap().unwrap(), b"a");
     }
 
     #[test]

@@ -65,16 +65,35 @@ async fn bodies_come_from_arguments_pipes_and_lines() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lines_may_end_with_cr_and_be_utf16_without_a_mark() -> Result<()> {
+async fn lines_may_end_with_cr_and_be_utf16_with_a_mark() -> Result<()> {
     let cluster = Cluster::start(1).await?;
     one(&cluster, "queue declare jobs")?;
-    for input in [&b"a\r \t\rb \r"[..], b"a\0\r\0\n\0b\0 \0", b"\0a\0\r\0b\0 "] {
+    for input in [
+        &b"a\r \t\rb \r"[..],
+        b"\xff\xfea\0\r\0\n\0b\0 \0",
+        b"\xfe\xff\0a\0\r\0b\0 ",
+    ] {
         assert_eq!(piped(&cluster, "publish jobs --lines", input)?.0, Some(DONE));
         assert_eq!(
             run(&cluster, &["consume", "jobs", "--until-empty"])?.output,
             "a\nb \n"
         );
     }
+    for (input, cause) in [
+        (&b"a\0\n\0"[..], "UTF-16 without a byte order mark"),
+        (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
+        (b"caf\xe9\n", "not valid UTF-8 at offset 3"),
+    ] {
+        for line in ["publish jobs --lines", "definitions import -"] {
+            let (code, error) = piped(&cluster, line, input)?;
+            assert_eq!(code, Some(USAGE), "{line}: {error}");
+            assert!(
+                error.contains(cause) && error.contains("save it as UTF-8"),
+                "{error}"
+            );
+        }
+    }
+    assert_eq!(run(&cluster, &["consume", "jobs", "--until-empty"])?.output, "");
     for (input, problem) in [
         ("\n", "is empty"),
         ("{\"queues\": [", "cut off"),

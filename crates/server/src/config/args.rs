@@ -53,7 +53,7 @@ impl ServeArgs {
         let restart = recovery::Restart::of_process();
         let read = |path: &PathBuf| match restart.as_ref().and_then(|restart| restart.piped_file.clone()) {
             Some(text) => Ok(text),
-            None => io::read_to_string(text::decode(File::open(path)?)?),
+            None => io::read_to_string(text::decode(File::open(path)?)),
         };
         let file = self.config.as_ref().map(read).transpose();
         let file = file.map_err(|error| in_file(format!("cannot read the configuration file: {error}")))?;
