@@ -8,6 +8,8 @@
 //! Some anomalies model insufficient evidence or a harness failure. These must not be reported as violations.
 
 use anyhow::{Result, bail, ensure};
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 
 use crate::run::Run;
 use crate::verdict::{Finding, Results, Verdict};
@@ -175,7 +177,7 @@ impl Anomaly {
     /// it was.
     pub fn inject(&self, run: &mut Run, seed: u64) -> bool {
         let before = run.clone();
-        let done = (self.inject)(run, &mut Rng(seed)).is_some();
+        let done = (self.inject)(run, &mut Rng(SplitMix64::seed_from_u64(seed))).is_some();
         if !done {
             *run = before;
         }
@@ -220,16 +222,13 @@ impl Anomaly {
     }
 }
 
-/// Numbers that follow from a seed: splitmix64.
-#[derive(Clone, Copy, Debug)]
-struct Rng(u64);
+/// Numbers that follow from a seed.
+#[derive(Debug)]
+struct Rng(SplitMix64);
 
 impl Rng {
     fn number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.0.next_u64()
     }
 
     /// One of these; `None` of none.

@@ -3,32 +3,30 @@
 //! Each part of the simulator has its own stream ([`Rng::stream`]), so that extra draws in one part do not affect
 //! the others.
 
+use rand_xoshiro::SplitMix64;
+use rand_xoshiro::rand_core::{Rng as _, SeedableRng as _};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// A generator.
 #[derive(Clone, Debug)]
-pub struct Rng(u64);
+pub struct Rng(SplitMix64);
 
 impl Rng {
     /// The generator of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(SplitMix64::seed_from_u64(seed))
     }
 
     /// The generator of one part of the world with this seed.
     #[must_use]
     pub fn stream(seed: u64, part: &str) -> Self {
-        Self(xxh3_64_with_seed(part.as_bytes(), seed))
+        Self::new(xxh3_64_with_seed(part.as_bytes(), seed))
     }
 
     /// The next number.
     pub fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        self.0.next_u64()
     }
 
     /// A number below `bound`; 0 if that is 0. The bias is of no account at the sizes used here.

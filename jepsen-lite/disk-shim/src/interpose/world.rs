@@ -81,7 +81,7 @@ pub(super) fn draw(buffer: *mut c_void, length: size_t, flags: c_uint) -> ssize_
     // SAFETY: the caller of getrandom promises so many bytes to write to.
     let buffer = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), length) };
     for piece in buffer.chunks_mut(8) {
-        let number = rng::mixed(ENTROPY.fetch_add(rng::STEP, Relaxed).wrapping_add(rng::STEP));
+        let number = rng::next_shared(&ENTROPY);
         piece.copy_from_slice(&number.to_le_bytes()[..piece.len()]);
     }
     length.cast_signed()
