@@ -42,7 +42,6 @@ use tempfile::TempDir;
 mod binary;
 mod builder;
 mod costs;
-mod http;
 mod ports;
 mod process;
 mod threads;
@@ -322,8 +321,11 @@ impl Cluster {
     pub fn http<'a>(&'a self, node: usize, path: &'a str) -> BoxFuture<'a, Result<(u16, String)>> {
         Box::pin(async move {
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.nodes[node].ports.http));
-            let answer = tokio::time::timeout(STATUS_LIMIT, http::get(address, path)).await;
-            answer.with_context(|| format!("node {node} does not answer"))?
+            let client = quorate_tls::http::plain_client().timeout(STATUS_LIMIT).build()?;
+            let response = client.get(format!("http://{address}{path}")).send().await;
+            let response = response.with_context(|| format!("node {node} does not answer"))?;
+            let status = response.status().as_u16();
+            Ok((status, response.text().await.context("read the answer")?))
         })
     }
 

@@ -1,10 +1,12 @@
 //! TLS code that nodes and clients share: reading PEM, dialling, naming the cause of a failed handshake, and the
-//! [cluster secret](ClusterSecret).
+//! [cluster secret](ClusterSecret). The feature `http` adds the HTTP client of nodes and tools.
 //!
 //! rustls does the rest, with ring and its default versions (1.2 and 1.3) and cipher suites.
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "http")]
+pub mod http;
 mod secret;
 
 use std::io;
@@ -142,16 +144,20 @@ impl Connector {
         let connected = tokio_rustls::TlsConnector::from(self.0.clone())
             .connect(name, io)
             .await;
-        connected.map_err(|error| match (tls_error(&error), error.kind()) {
-            // A plain-text port closes the connection, but so does a node that stops during the handshake.
-            (Some(Error::InvalidMessage(_)), _)
-            | (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => io::Error::new(
-                io::ErrorKind::Unsupported,
-                "the port does not answer in TLS; unless its node has just stopped, connect in plain text, or give \
-                 the node --tls-cert",
-            ),
-            _ => io::Error::new(error.kind(), format!("TLS failed: {}", cause(&error))),
-        })
+        connected.map_err(|error| failed_handshake(&error))
+    }
+}
+
+fn failed_handshake(error: &io::Error) -> io::Error {
+    match (tls_error(error), error.kind()) {
+        // A plain-text port closes the connection, but so does a node that stops during the handshake.
+        (Some(Error::InvalidMessage(_)), _)
+        | (None, io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => io::Error::new(
+            io::ErrorKind::Unsupported,
+            "the port does not answer in TLS; unless its node has just stopped, connect in plain text, or give \
+             the node --tls-cert",
+        ),
+        _ => io::Error::new(error.kind(), format!("TLS failed: {}", cause(error))),
     }
 }
 

@@ -316,6 +316,7 @@ async fn the_commands_of_an_init_script_work() -> Result<()> {
             "rabbitmqadmin declare binding vhost=/eu source=amq.topic destination=orders routing_key=a.#",
         ),
         (64, "rabbitmqctl list_queues -p /eu name slave_pids"),
+        (64, "rabbitmqctl -p /eu clear_topic_permissions shop ."),
         (64, "rabbitmqctl join_cluster rabbit@b"),
         (70, "rabbitmq-plugins enable rabbitmq_management rabbitmq_mqtt"),
         (0, "rabbitmqctl export_definitions all.json"),

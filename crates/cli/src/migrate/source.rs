@@ -4,14 +4,11 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use base64::Engine as _;
-use http_body_util::{BodyExt as _, Empty};
-use hyper::{Request, StatusCode};
-use hyper_util::rt::TokioIo;
-use quorate_amqp_client::{Closed, Connection, dial};
-use quorate_tls::Connector;
+use anyhow::anyhow;
+use quorate_amqp_client::{Closed, Connection};
+use quorate_tls::{Connector, http};
 use regex_lite::Regex;
+use reqwest::StatusCode;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -204,24 +201,24 @@ impl Source {
     }
 
     async fn request(&self, path: &str) -> anyhow::Result<(StatusCode, Vec<u8>)> {
-        let (url, address) = (&self.management, self.management.address());
-        let socket = timeout(CONNECT_WITHIN, dial(&address, url.has_tls.then_some(&self.tls))).await;
-        let socket = TokioIo::new(socket.context("it does not answer")??);
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(socket).await?;
-        // It ends with the sender and the response.
-        tokio::spawn(connection);
-        let Login { user, password } = &self.management_login;
-        let login = base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"));
-        let request = Request::get(format!("{}/api/{path}", url.prefix))
-            .header("host", address)
-            .header("authorization", format!("Basic {login}"))
-            .body(Empty::<bytes::Bytes>::new())?;
-        let response = timeout(RESPONSE_WITHIN, sender.send_request(request)).await;
-        let response = response.context("it does not answer")?;
-        let mut response = response.context("no HTTP response came; check the port, and http or https")?;
+        let (url, Login { user, password }) = (&self.management, &self.management_login);
+        let scheme = if url.has_tls { "https" } else { "http" };
+        let client = http::client(&self.tls)
+            .connect_timeout(CONNECT_WITHIN)
+            .read_timeout(RESPONSE_WITHIN);
+        let request = client
+            .build()?
+            .get(format!("{scheme}://{}{}/api/{path}", url.address(), url.prefix));
+        let response = request.basic_auth(user, Some(password)).send().await;
+        let mut response = response.map_err(|error| match error {
+            _ if error.is_timeout() => anyhow!("it does not answer"),
+            _ if error.is_connect() => anyhow!(http::cause(error)),
+            _ => anyhow!(http::cause(error))
+                .context("no HTTP response came; check the port, and http or https"),
+        })?;
         let mut body = Vec::new();
-        while let Some(frame) = timeout(RESPONSE_WITHIN, response.frame()).await? {
-            body.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        while let Some(chunk) = response.chunk().await.map_err(http::cause)? {
+            body.extend_from_slice(&chunk);
             anyhow::ensure!(body.len() <= RESPONSE_BYTES_MAX, "its response exceeds 1 GiB");
         }
         Ok((response.status(), body))

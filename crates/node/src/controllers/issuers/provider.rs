@@ -1,21 +1,18 @@
-//! Fetches a provider's discovery document and keys. It uses only HTTPS, and follows no redirect.
+//! Fetches a provider's discovery document and keys. It uses only HTTPS and no proxy, and follows no redirect.
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::header::{ACCEPT, AUTHORIZATION, HOST, USER_AGENT};
-use hyper::{Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt as _, Limited};
+use hyper::Uri;
 use quorate_core::issuer::{Fetched, IssuerSettings, SigningKey};
-use quorate_tls::Connector;
+use quorate_tls::{Connector, http};
+use reqwest::header::ACCEPT;
+use reqwest::{Body, Client, StatusCode};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::access::jwt::{Jwt, from_key_set, is_same_issuer};
-use crate::common::task::Task;
 
 /// For each request. A fetch has at most two in a row.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -27,25 +24,26 @@ const RESPONSE_BYTES_MAX: usize = 256 << 10;
 /// Of a CA bundle or a token.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const URL_BYTES_MAX: usize = 1 << 10;
+const USER_AGENT: &str = concat!("quorate/", env!("CARGO_PKG_VERSION"));
 
 /// The keys may be none. The error is for an administrator, and quotes no secret.
 pub(super) async fn fetch(settings: &IssuerSettings) -> Result<Fetched, String> {
-    let files = async { Ok::<_, String>((connector(settings).await?, bearer(settings).await?)) };
+    let files = async { Ok::<_, String>((client(settings).await?, bearer(settings).await?)) };
     let files = timeout(FILES_WITHIN, files).await;
-    let (tls, bearer) =
+    let (client, bearer) =
         files.map_err(|_| format!("the issuer's files were not read within {FILES_WITHIN:?}"))??;
-    let (tls, bearer) = (&tls, bearer.as_deref());
+    let (client, bearer) = (&client, bearer.as_deref());
     let (keys, discovered) = if settings.jwks_url.is_empty() {
-        let discovered = discover(tls, &settings.url, bearer).await?;
+        let discovered = discover(client, &settings.url, bearer).await?;
         let jwks_url =
             address(&discovered, "jwks_uri").ok_or("the discovery document has no jwks_uri with https")?;
-        (key_set(tls, jwks_url, bearer).await, discovered)
+        (key_set(client, jwks_url, bearer).await, discovered)
     } else if settings.dashboard_client_id.is_empty() {
-        (key_set(tls, &settings.jwks_url, bearer).await, Value::Null)
+        (key_set(client, &settings.jwks_url, bearer).await, Value::Null)
     } else {
         // Perhaps only browsers reach the issuer's URL. The dashboard then discovers its endpoints itself.
-        let discovery = timeout(OPTIONAL_DISCOVERY_WITHIN, discover(tls, &settings.url, bearer));
-        let (keys, discovered) = tokio::join!(key_set(tls, &settings.jwks_url, bearer), discovery);
+        let discovery = timeout(OPTIONAL_DISCOVERY_WITHIN, discover(client, &settings.url, bearer));
+        let (keys, discovered) = tokio::join!(key_set(client, &settings.jwks_url, bearer), discovery);
         (keys, discovered.ok().and_then(Result::ok).unwrap_or_default())
     };
     let endpoint = |name| address(&discovered, name).unwrap_or_default().to_owned();
@@ -56,12 +54,12 @@ pub(super) async fn fetch(settings: &IssuerSettings) -> Result<Fetched, String> 
     })
 }
 
-async fn discover(tls: &Connector, issuer: &str, bearer: Option<&str>) -> Result<Value, String> {
+async fn discover(client: &Client, issuer: &str, bearer: Option<&str>) -> Result<Value, String> {
     let url = format!(
         "{}/.well-known/openid-configuration",
         issuer.trim_end_matches('/')
     );
-    let discovered = get(tls, &url, bearer).await?;
+    let discovered = get(client, &url, bearer).await?;
     let named = discovered["issuer"].as_str().unwrap_or_default();
     if !is_same_issuer(named, issuer) {
         let named = &named[..named.floor_char_boundary(URL_BYTES_MAX)];
@@ -77,13 +75,13 @@ fn address<'a>(discovered: &'a Value, name: &str) -> Option<&'a str> {
     discovered[name].as_str().filter(|url| https(url).is_ok())
 }
 
-async fn key_set(tls: &Connector, url: &str, bearer: Option<&str>) -> Result<Vec<SigningKey>, String> {
-    let keys = from_key_set(&get(tls, url, bearer).await?);
+async fn key_set(client: &Client, url: &str, bearer: Option<&str>) -> Result<Vec<SigningKey>, String> {
+    let keys = from_key_set(&get(client, url, bearer).await?);
     keys.ok_or_else(|| format!("{}: the answer is not a key set", without_query(url)))
 }
 
-async fn get(tls: &Connector, url: &str, bearer: Option<&str>) -> Result<Value, String> {
-    let document = timeout(ANSWER_WITHIN, Box::pin(get_json(tls, url, bearer))).await;
+async fn get(client: &Client, url: &str, bearer: Option<&str>) -> Result<Value, String> {
+    let document = timeout(ANSWER_WITHIN, Box::pin(get_json(client, url, bearer))).await;
     let document =
         document.unwrap_or_else(|_| Err(format!("the provider has not answered within {ANSWER_WITHIN:?}")));
     document.map_err(|why| format!("{}: {why}", without_query(url)))
@@ -94,8 +92,8 @@ fn without_query(url: &str) -> &str {
     url.split_once('?').map_or(url, |(before, _)| before)
 }
 
-/// Parses an address, and also returns its `host:port`.
-pub(super) fn https(url: &str) -> Result<(Uri, String), String> {
+/// Checks an address, and returns its `host:port`.
+pub(super) fn https(url: &str) -> Result<String, String> {
     let parsed = url
         .parse::<Uri>()
         .ok()
@@ -105,8 +103,7 @@ pub(super) fn https(url: &str) -> Result<(Uri, String), String> {
         Some(at)
             if url.len() <= URL_BYTES_MAX && !at.host().is_empty() && at.as_str().bytes().all(is_plain) =>
         {
-            let address = format!("{}:{}", at.host(), at.port_u16().unwrap_or(443));
-            Ok((parsed.expect("it has an authority"), address))
+            Ok(format!("{}:{}", at.host(), at.port_u16().unwrap_or(443)))
         }
         _ => Err(format!(
             "expected https://HOST/PATH without a login, of at most {URL_BYTES_MAX} bytes"
@@ -114,7 +111,7 @@ pub(super) fn https(url: &str) -> Result<(Uri, String), String> {
     }
 }
 
-async fn connector(settings: &IssuerSettings) -> Result<Connector, String> {
+async fn client(settings: &IssuerSettings) -> Result<Client, String> {
     let mut roots = match settings.ca_file.as_str() {
         "" => tokio::task::spawn_blocking(quorate_tls::system_roots)
             .await
@@ -125,7 +122,8 @@ async fn connector(settings: &IssuerSettings) -> Result<Connector, String> {
     if roots.is_empty() {
         roots.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     }
-    Ok(Connector::new(roots, None).without_alpn())
+    let client = http::client(&Connector::new(roots, None)).user_agent(USER_AGENT);
+    client.build().map_err(describe)
 }
 
 /// The file must have a token of this issuer. Otherwise an administrator could send any file of a node to any address.
@@ -136,7 +134,7 @@ async fn bearer(settings: &IssuerSettings) -> Result<Option<String>, String> {
     }
     let token = String::from_utf8(read(file).await?).unwrap_or_default();
     match Jwt::parse(token.as_bytes()).is_some_and(|token| token.is_from(&settings.url)) {
-        true => Ok(Some(format!("Bearer {}", token.trim()))),
+        true => Ok(Some(token.trim().to_owned())),
         false => Err(format!(
             "{file} does not have a token whose claim iss is {}",
             settings.url
@@ -159,35 +157,13 @@ async fn read(file: &str) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-async fn get_json(tls: &Connector, url: &str, bearer: Option<&str>) -> Result<Value, String> {
-    let (uri, address) = https(url)?;
-    let socket = TcpStream::connect(&address)
-        .await
-        .map_err(|error| error.to_string())?;
-    let socket = tls
-        .connect(&address, socket)
-        .await
-        .map_err(|error| match error.kind() {
-            std::io::ErrorKind::Unsupported => "the port does not answer in TLS".to_owned(),
-            _ => error.to_string().replace("--tls-ca", "the issuer's CA file"),
-        })?;
-    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await;
-    let (mut sender, connection) = handshake.map_err(|error| error.to_string())?;
-    let _connection = Task(tokio::spawn(connection));
-    let mut request = Request::get(uri.path_and_query().map_or("/", |path| path.as_str()))
-        .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
-        .header(USER_AGENT, concat!("quorate/", env!("CARGO_PKG_VERSION")))
-        .header(ACCEPT, "application/json, */*");
+async fn get_json(client: &Client, url: &str, bearer: Option<&str>) -> Result<Value, String> {
+    https(url)?;
+    let mut request = client.get(url).header(ACCEPT, "application/json, */*");
     if let Some(bearer) = bearer {
-        request = request.header(AUTHORIZATION, bearer);
+        request = request.bearer_auth(bearer);
     }
-    let request = request
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| error.to_string())?;
-    let response = sender
-        .send_request(request)
-        .await
-        .map_err(|error| error.to_string())?;
+    let response = request.send().await.map_err(describe)?;
     match response.status() {
         StatusCode::OK => {}
         status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => {
@@ -195,10 +171,18 @@ async fn get_json(tls: &Connector, url: &str, bearer: Option<&str>) -> Result<Va
         }
         status => return Err(format!("the answer is {status}")),
     }
-    let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
+    let body = Limited::new(Body::from(response), RESPONSE_BYTES_MAX)
         .collect()
         .await;
     let body =
         body.map_err(|_| format!("the answer is incomplete, or exceeds {RESPONSE_BYTES_MAX} bytes"))?;
     serde_json::from_slice(&body.to_bytes()).map_err(|_| "the answer is not JSON".to_owned())
+}
+
+fn describe(error: reqwest::Error) -> String {
+    let cause = http::cause(error);
+    match cause.kind() {
+        std::io::ErrorKind::Unsupported => "the port does not answer in TLS".to_owned(),
+        _ => cause.to_string().replace("--tls-ca", "the issuer's CA file"),
+    }
 }

@@ -31,9 +31,7 @@ pub fn check_issuer_settings(settings: &IssuerSettings) -> Result<(), BrokerErro
     };
     let address = |field, url: &str| match url {
         "" => Ok(None),
-        url => https(url)
-            .map(|(_, address)| Some(address))
-            .map_err(invalid(field)),
+        url => https(url).map(Some).map_err(invalid(field)),
     };
     let (issuer, key_set) = (
         address("url", &settings.url)?,

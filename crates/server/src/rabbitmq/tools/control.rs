@@ -1,13 +1,15 @@
 //! The file through which the tools find their node, and their requests to its management API.
 
 use std::fs::{File, Permissions};
-use std::io::{self, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{self, Write as _};
+use std::net::SocketAddr;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use quorate_tls::http;
+use reqwest::header::CONTENT_TYPE;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -98,6 +100,12 @@ impl Api {
                 .and_then(Value::as_str)
                 .filter(|it| !it.is_empty());
             let value = value.ok_or_else(|| Failure::Usage(format!("the {name} is missing")))?;
+            // A URL resolves these segments even if they are encoded, and would then name another object.
+            if matches!(value, "." | "..") {
+                return Err(Failure::Usage(format!(
+                    "the {name} '{value}' cannot be named here; use `quorate`"
+                )));
+            }
             Ok(utf8_percent_encode(value, NON_ALPHANUMERIC).to_string())
         };
         let path = path
@@ -106,40 +114,43 @@ impl Api {
             .collect::<Result<Vec<_>>>()?
             .join("/");
         let body = matches!(method, "PUT" | "POST").then(|| Value::from(fields.clone()).to_string());
-        self.request(method, &path, &body.unwrap_or_default())
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| Failure::Unavailable(format!("start a runtime: {error}")))?;
+        let answer = runtime.block_on(self.request(method, &path, body.unwrap_or_default()));
+        let (status, body) = answer.map_err(|error| match error.is_connect() {
+            true => Failure::Unavailable(format!("the node does not run: {}", http::cause(error))),
+            false => incomplete(&http::cause(error)),
+        })?;
+        match body.as_str() {
+            "" => Ok((status, Value::Null)),
+            json => Ok((
+                status,
+                serde_json::from_str(json).map_err(|error| incomplete(&error))?,
+            )),
+        }
     }
 
-    /// With HTTP/1.0 the body is the rest of the stream.
-    fn request(&self, method: &str, path: &str, body: &str) -> Result<(u16, Value)> {
+    async fn request(&self, method: &str, path: &str, body: String) -> reqwest::Result<(u16, String)> {
         let Control { address, token, .. } = &self.control;
-        let mut socket = TcpStream::connect_timeout(address, self.timeout)
-            .map_err(|error| Failure::Unavailable(format!("the node does not run: {error}")))?;
-        let request = format!(
-            "{method} /api/{path} HTTP/1.0\r\nAuthorization: Bearer {token}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        );
-        let mut response = String::new();
-        let read = socket.set_read_timeout(Some(self.timeout)).and_then(|()| {
-            socket.set_write_timeout(Some(self.timeout))?;
-            socket.write_all(request.as_bytes())?;
-            socket.read_to_string(&mut response)
-        });
-        let parse = || {
-            let (head, body) = response.split_once("\r\n\r\n")?;
-            let body = if body.is_empty() {
-                Value::Null
-            } else {
-                serde_json::from_str(body).ok()?
-            };
-            Some((head.split(' ').nth(1)?.parse().ok()?, body))
-        };
-        parse().ok_or_else(|| {
-            let cause = read.err().map_or_default(|error| format!(": {error}"));
-            Failure::Unknown(format!(
-                "the node gave no complete answer, so the outcome is unknown{cause}"
-            ))
-        })
+        let client = http::plain_client()
+            .connect_timeout(self.timeout)
+            .read_timeout(self.timeout);
+        let method = method.parse().expect("the tables have valid methods");
+        let request = client
+            .build()?
+            .request(method, format!("http://{address}/api/{path}"));
+        let request = request
+            .bearer_auth(token)
+            .header(CONTENT_TYPE, "application/json");
+        let response = request.body(body).send().await?;
+        Ok((response.status().as_u16(), response.text().await?))
     }
+}
+
+fn incomplete(cause: &dyn std::error::Error) -> Failure {
+    Failure::Unknown(format!(
+        "the node gave no complete answer, so the outcome is unknown: {cause}"
+    ))
 }
 
 fn accepted((status, body): (u16, Value)) -> Result<Value> {
