@@ -4,7 +4,7 @@
 //! dots keep their thickness (`vector-effect`). Charts contain no text; labels are adjacent HTML elements,
 //! positioned in percent.
 
-use quorate_chart::{plain, round_step, ticks};
+use crate::chart::{plain, round_step, ticks};
 
 /// Right edge of every chart, in its own units.
 pub(crate) const WIDTH: f64 = 10_000.0;

@@ -6,9 +6,9 @@
 use std::fmt::Write as _;
 
 use jepsen_lite_core::cluster::{Done, Effect};
-use quorate_chart::Text;
 
 use crate::axis::{Time, WIDTH};
+use crate::chart::Text;
 use crate::run::{Role, Status};
 use crate::words;
 

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use jepsen_lite_core::verdict::Witness;
-use quorate_chart::Text;
 
+use crate::chart::Text;
 use crate::run::{Moment, Run};
 
 /// What can be found in evidence.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use jepsen_lite_core::cluster::Effect;
-use quorate_chart::Text;
 
 use crate::axis::{Time, WIDTH};
 use crate::bands::{until_ms, was_done};
+use crate::chart::Text;
 use crate::run::{Answer, Call, Role, Run, Status};
 use crate::words;
 

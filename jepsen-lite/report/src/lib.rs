@@ -16,6 +16,7 @@
 //! | `story` | converts a recorded run to that model ([`of`]) |
 //! | `summary`, `words` | the verdict, faults and observations in plain words |
 //! | `promises`, `evidence` | the invariants, their results and the evidence of violations |
+//! | `chart` | scales, lines and escaped text |
 //! | `axis`, `bands` | the shared time axis, and the faults drawn across all charts |
 //! | `lanes` | a lane for each client and node |
 //! | `plots` | latency and throughput |
@@ -27,6 +28,7 @@
 
 mod axis;
 mod bands;
+mod chart;
 mod evidence;
 mod fate;
 mod lanes;

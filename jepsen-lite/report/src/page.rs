@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use jepsen_lite_core::verdict::Verdict;
-use quorate_chart::Text;
 
 use crate::axis::Time;
 use crate::bands::Change;
+use crate::chart::Text;
 use crate::evidence::Links;
 use crate::fate::{Fate, fates};
 use crate::run::Run;

@@ -2,9 +2,8 @@
 
 use std::fmt::Write as _;
 
-use quorate_chart::{Linear, Logarithmic, plain};
-
 use crate::axis::{Time, WIDTH};
+use crate::chart::{Linear, Logarithmic, plain};
 use crate::run::{Act, Answer, Call};
 use crate::words;
 
@@ -132,7 +131,7 @@ fn place(across: f64, down: f64) -> (i64, i64) {
 /// A line through the middles of bins, broken where there is nothing.
 fn path(heights: impl Iterator<Item = Option<f64>>) -> String {
     let point = |bin, down: f64| (Time::x_of_bin(bin, BINS).round(), (down * HEIGHT).round());
-    quorate_chart::path(heights.enumerate().map(|(bin, down)| Some(point(bin, down?))))
+    crate::chart::path(heights.enumerate().map(|(bin, down)| Some(point(bin, down?))))
 }
 
 /// The value that this part of the sorted values does not exceed.

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use jepsen_lite_core::verdict::{Finding, Results, Verdict};
-use quorate_chart::Text;
 
+use crate::chart::Text;
 use crate::evidence::Links;
 use crate::words;
 

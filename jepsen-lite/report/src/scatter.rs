@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use quorate_chart::{Logarithmic, Text};
-
 use crate::axis::{Time, WIDTH};
+use crate::chart::{Logarithmic, Text};
 use crate::fate::Fate;
 use crate::plots::{grid, plot};
 use crate::run::{Act, Answer, Call, Run};

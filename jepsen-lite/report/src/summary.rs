@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use jepsen_lite_core::verdict::Verdict;
-use quorate_chart::Text;
 
 use crate::axis::Time;
 use crate::bands::{until_ms, was_done};
+use crate::chart::Text;
 use crate::promises::{Standing, promises};
 use crate::run::Run;
 use crate::words;

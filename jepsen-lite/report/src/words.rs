@@ -346,7 +346,7 @@ pub(crate) fn counted(n: u64, thing: &str) -> String {
 
 /// A duration in its best unit: `0.4 ms`, `350 ms`, `2.5 s`, `3 min`, `8,766 h`.
 pub(crate) fn duration(ms: f64) -> String {
-    let plain = quorate_chart::plain;
+    let plain = crate::chart::plain;
     // Durations are not negative, and far below the range of u64.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     match ms {

@@ -58,7 +58,6 @@ const ARROWS: &[(&str, &[&str])] = &[
         &["quorate-http2", "quorate-proto", "quorate-tls"],
     ),
     ("quorate-values", &["quorate-core"]),
-    ("quorate-chart", &[]),
     (
         "quorate-cli",
         &[
@@ -72,19 +71,17 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("quorate-amqp-client", &["quorate-tls"]),
     (
         "quorate-load",
-        &[
-            "quorate-amqp-client",
-            "quorate-chart",
-            "quorate-client",
-            "quorate-values",
-        ],
+        &["quorate-amqp-client", "quorate-client", "quorate-values"],
     ),
-    ("quorate-test-cluster", &["quorate-client", "quorate-disk-shim"]),
+    (
+        "quorate-test-cluster",
+        &["quorate-client", "quorate-disk-shim", "quorate-tls"],
+    ),
     ("quorate-disk-shim", &[]),
     ("quorate-fuzz", &["quorate-node", "quorate-rabbitmq"]),
     ("jepsen-lite-core", &[]),
     ("jepsen-lite-mutants", &["jepsen-lite-core"]),
-    ("jepsen-lite-report", &["jepsen-lite-core", "quorate-chart"]),
+    ("jepsen-lite-report", &["jepsen-lite-core"]),
     (
         "jepsen-lite-processes",
         &[

@@ -5,7 +5,7 @@ const LEAST: f64 = 0.01;
 
 /// The smallest of 1, 2, 5, 10, 20, … (or a tenth of those, and so on) that is at least `least`.
 #[must_use]
-pub fn round_step(least: f64) -> f64 {
+pub(crate) fn round_step(least: f64) -> f64 {
     let power = 10_f64.powf(least.max(1e-9).log10().floor());
     let steps = [1.0, 2.0, 5.0].map(|factor| factor * power);
     let step = steps.into_iter().find(|step| *step >= least * 0.999_999);
@@ -14,7 +14,7 @@ pub fn round_step(least: f64) -> f64 {
 
 /// The multiples of `step` from `from` to `until`, inclusive.
 #[must_use]
-pub fn ticks(from: f64, until: f64, step: f64) -> Vec<f64> {
+pub(crate) fn ticks(from: f64, until: f64, step: f64) -> Vec<f64> {
     let first = (from / step).ceil();
     (0..)
         .map(|n| (first + f64::from(n)) * step)
@@ -24,7 +24,7 @@ pub fn ticks(from: f64, until: f64, step: f64) -> Vec<f64> {
 
 /// A scale of whole numbers from zero.
 #[derive(Clone, Copy, Debug)]
-pub struct Linear {
+pub(crate) struct Linear {
     step: f64,
     top: f64,
 }
@@ -32,7 +32,7 @@ pub struct Linear {
 impl Linear {
     /// A scale of up to five round steps that includes `highest`.
     #[must_use]
-    pub fn up_to(highest: f64) -> Self {
+    pub(crate) fn up_to(highest: f64) -> Self {
         let step = round_step((highest / 5.0).max(1.0));
         let top = (highest / step).ceil().max(1.0) * step;
         Self { step, top }
@@ -40,27 +40,27 @@ impl Linear {
 
     /// The distance of a value from the top, as a share of the height.
     #[must_use]
-    pub fn down(self, value: f64) -> f64 {
+    pub(crate) fn down(self, value: f64) -> f64 {
         1.0 - value / self.top
     }
 
     /// Zero and each step.
     #[must_use]
-    pub fn ticks(self) -> Vec<f64> {
+    pub(crate) fn ticks(self) -> Vec<f64> {
         ticks(0.0, self.top, self.step)
     }
 }
 
 /// A scale of powers of ten, for durations in milliseconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Logarithmic {
+pub(crate) struct Logarithmic {
     low: f64,
     high: f64,
 }
 
 impl Logarithmic {
     /// The decades that include all values; at least two.
-    pub fn around(values: impl IntoIterator<Item = f64>) -> Self {
+    pub(crate) fn around(values: impl IntoIterator<Item = f64>) -> Self {
         let (mut low, mut high) = (f64::INFINITY, f64::NEG_INFINITY);
         for value in values {
             let power = value.max(LEAST).log10();
@@ -78,14 +78,14 @@ impl Logarithmic {
 
     /// The distance of a value from the top, as a share of the height.
     #[must_use]
-    pub fn down(self, value: f64) -> f64 {
+    pub(crate) fn down(self, value: f64) -> f64 {
         let power = value.max(LEAST).log10().clamp(self.low, self.high);
         1.0 - (power - self.low) / (self.high - self.low)
     }
 
     /// The powers of ten.
     #[must_use]
-    pub fn ticks(self) -> Vec<f64> {
+    pub(crate) fn ticks(self) -> Vec<f64> {
         let powers = ticks(self.low, self.high, 1.0).into_iter();
         powers.map(|power| 10_f64.powf(power)).collect()
     }

@@ -1,16 +1,14 @@
-//! Scales, lines and text for SVG charts. `quorate bench --plot` and the reports of jepsen-lite lay out their own charts with them.
-
-#![forbid(unsafe_code)]
+//! Scales, lines and text for SVG charts.
 
 mod scale;
 
 use std::fmt::{self, Write as _};
 
-pub use self::scale::{Linear, Logarithmic, round_step, ticks};
+pub(crate) use self::scale::{Linear, Logarithmic, round_step, ticks};
 
 /// Displays a text inside an element or a quoted attribute.
 #[derive(Clone, Copy, Debug)]
-pub struct Text<'a>(pub &'a str);
+pub(crate) struct Text<'a>(pub(crate) &'a str);
 
 impl fmt::Display for Text<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -29,13 +27,13 @@ impl fmt::Display for Text<'_> {
 
 /// A number with at most two decimals, and without trailing zeros.
 #[must_use]
-pub fn plain(value: f64) -> String {
+pub(crate) fn plain(value: f64) -> String {
     let text = format!("{value:.2}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 /// The `d` attribute of a line through the points, with a gap at each `None`. With round line caps, an isolated point is a dot.
-pub fn path(points: impl IntoIterator<Item = Option<(f64, f64)>>) -> String {
+pub(crate) fn path(points: impl IntoIterator<Item = Option<(f64, f64)>>) -> String {
     let mut d = String::new();
     let mut is_drawing = false;
     for point in points {
