@@ -71,8 +71,8 @@ pub enum BatchError {
     },
 }
 
-/// Encodes a batch under the version in force, or under a newer one if a command needs it.
-/// So a node that is too old for a command sees that in the first byte.
+/// Encodes a batch under the version in force, or under a newer one if a command needs it, and never below
+/// [the floor](MachineVersion::FLOOR). So a node that is too old for a command sees that in the first byte.
 ///
 /// # Panics
 ///
@@ -80,15 +80,10 @@ pub enum BatchError {
 #[must_use]
 pub fn encode(in_force: MachineVersion, at: Timestamp, requests: &[Request], contents: &[Bytes]) -> Bytes {
     let needed = requests.iter().map(|request| request.command.machine_version());
-    let version = needed.fold(in_force, Ord::max);
+    let version = needed.fold(in_force.max(MachineVersion::FLOOR), Ord::max);
     let mut encoded = Vec::new();
     for request in requests {
-        if version == MachineVersion::V1 {
-            encode_into(&request.id, &mut encoded);
-            v1::encode_command(&request.command, &mut encoded);
-        } else {
-            encode_into(request, &mut encoded);
-        }
+        encode_into(request, &mut encoded);
     }
     let head = HEAD_BYTES + contents.len() * PLACE_BYTES + encoded.len();
     let whole = head + contents.iter().map(Bytes::len).sum::<usize>();
@@ -113,7 +108,7 @@ pub fn encode(in_force: MachineVersion, at: Timestamp, requests: &[Request], con
     bytes.freeze()
 }
 
-/// The bytes that these add to a batch. Settings take a few bytes more under machine version 1.
+/// The bytes that these add to a batch.
 #[must_use]
 pub fn encoded_len(requests: &[Request], contents: &[Bytes]) -> usize {
     let contents = contents.iter().map(|content| PLACE_BYTES + content.len());
@@ -199,7 +194,7 @@ impl Batch {
                 _ if head.version == MachineVersion::V1 => v1::take_command(rest).map_err(malformed)?,
                 _ => postcard::take_from_bytes(rest).map_err(malformed)?,
             };
-            if command.machine_version() > head.version {
+            if command.machine_version() > head.version.max(MachineVersion::FLOOR) {
                 return Err(BatchError::Malformed(format!(
                     "request {number} is newer than its batch"
                 )));

@@ -15,7 +15,6 @@ use crate::ids::{MessageId, NodeId, ShardId, Timestamp};
 use crate::queue::{Head, Queue, State};
 use crate::state_machine::StateMachine;
 use crate::stream::{BlockError, Chunk};
-use crate::version::MachineVersion;
 
 /// Of more forks, or more salvaged nodes, the oldest is forgotten.
 const FORKS_MAX: usize = 1_024;
@@ -171,9 +170,7 @@ impl StateMachine {
 
     /// In a recovery. No entry records this, so the recovered log must begin with a snapshot.
     pub fn begin_with_fork(&mut self, fork: Fork) {
-        if self.version >= MachineVersion::V5 {
-            self.forks.record(fork);
-        }
+        self.forks.record(fork);
     }
 
     /// Whether this state records a recovery from a log with this cluster id.

@@ -97,7 +97,7 @@ struct SavedQueue {
     full_targets: Pages<QueueId>,
     dedup: Pages<DedupEntry>,
     buckets: Pages<Bucket>,
-    isolated: BTreeSet<u64>,
+
     suspects_wait: Option<Period>,
     awaited_consumers: Option<Box<AwaitedConsumers>>,
     stream: Option<Box<Stream>>,
@@ -166,7 +166,7 @@ impl StateMachine {
                     full_targets: queue.backlog.full_targets.clone(),
                     dedup: queue.dedup.remembered().clone(),
                     buckets: queue.buckets.clone(),
-                    isolated: queue.isolated.clone(),
+
                     suspects_wait: queue.suspects_wait,
                     awaited_consumers: queue.awaited_consumers.clone(),
                     stream: queue.stream.clone(),

@@ -154,11 +154,6 @@ impl StateMachine {
     }
 }
 
-/// Whether a transaction exceeds the limits of the machine versions before 6.
-pub(crate) fn is_large(settlements: &[Settlement], publishes: &[Publish]) -> bool {
-    settlements.len() > SETTLEMENTS_MAX || count_messages(publishes) > PUBLISH_MESSAGES_MAX
-}
-
 fn check_sizes(
     settlements: &[Settlement],
     publishes: &[Publish],

@@ -64,17 +64,15 @@
 //! | 7 | the name of a reader belongs to a user, and a reset or a delete returns the former offset | `stream::readers` |
 //! | 7 | the record of the set-up has room beyond the limit on global parameters | `access` |
 //!
-//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 6 are
+//! Each branch compares with a constant of [`MachineVersion`] and has a row here. Versions 1 to 6 are
 //! released and frozen, so a new command, rule or shape needs a later one.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::AccessChange;
-use crate::command::{Command, SettingsPatch};
+use crate::command::Command;
 use crate::limits::{CREDIT_MAX, UNLIMITED_CREDIT};
-use crate::policy::QueueType;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -82,15 +80,15 @@ pub struct MachineVersion(pub u8);
 
 impl MachineVersion {
     /// The first release, and the version of data and peers that name none.
-    pub const V1: Self = Self(1);
+    pub(crate) const V1: Self = Self(1);
     /// Release 0.2.0.
-    pub const V2: Self = Self(2);
+    pub(crate) const V2: Self = Self(2);
     /// Release 0.3.0.
-    pub const V3: Self = Self(3);
+    pub(crate) const V3: Self = Self(3);
     /// Release 0.4.0.
-    pub const V4: Self = Self(4);
+    pub(crate) const V4: Self = Self(4);
     /// Release 0.5.0.
-    pub const V5: Self = Self(5);
+    pub(crate) const V5: Self = Self(5);
     /// Release 0.6.0.
     pub const V6: Self = Self(6);
     /// Release 0.7.0.
@@ -102,8 +100,7 @@ impl MachineVersion {
     pub const NEWEST: Self = Self::V7;
 
     /// The highest credit of [`Command::Subscribe`] and [`Command::SetCredit`].
-    #[must_use]
-    pub fn credit_max(self) -> u32 {
+    pub(crate) fn credit_max(self) -> u32 {
         if self >= Self::V5 {
             UNLIMITED_CREDIT
         } else {
@@ -161,83 +158,7 @@ impl Command {
                 reader,
                 change,
             },
-            other if in_force >= MachineVersion::V4 => other,
-            Self::BindAsDeclared { binding, .. } => Self::Bind(binding),
-            other if in_force >= MachineVersion::V3 => other,
-            Self::Offer(publish) => Self::Publish(publish),
-            Self::AttachConnection {
-                session,
-                node,
-                incarnation,
-            } => Self::AttachSession {
-                session,
-                node,
-                incarnation,
-            },
-            Self::InterruptSession { session, epoch } => Self::CloseSession { session, epoch },
-            Self::DeleteQueueIgnoringLeases {
-                name,
-                if_empty,
-                if_unused,
-            } => Self::DeleteQueue {
-                name,
-                if_empty,
-                if_unused,
-            },
-            Self::DeleteExchangeIfNoSource { name } => Self::DeleteExchange {
-                name,
-                if_unused: true,
-            },
-            Self::DeclareQueue { name, settings } => Self::DeclareQueue {
-                name,
-                settings: Box::new(settings.without_adopted()),
-            },
-            Self::DeclareExchange {
-                name,
-                kind,
-                mut settings,
-            } => {
-                settings.declared_arguments = None;
-                Self::DeclareExchange { name, kind, settings }
-            }
             other => other,
         }
-    }
-}
-
-impl SettingsPatch {
-    pub(crate) fn needs_v6(&self) -> bool {
-        self.dedup_mode.is_some() || self.dedup_delay_max.is_some()
-    }
-
-    pub(crate) fn needs_v3(&self) -> bool {
-        self.dead_letter_overflow.is_some()
-            || self.consumer_timeout.is_some()
-            || self.rate_limit.is_some()
-            || self.rate_burst.is_some()
-            || self.group_rate_limit.is_some()
-            || self.group_rate_burst.is_some()
-            || self.leased_max.is_some()
-            || self.placement.is_some()
-            || self.adopted() != Self::default()
-    }
-}
-
-impl AccessChange {
-    pub(crate) fn needs_v5(&self) -> bool {
-        match self {
-            Self::SetVhostInfo(_, info) => info.default_queue_type == Some(QueueType::Stream),
-            other => matches!(other, Self::SetLoginRule(_) | Self::ChangeIssuer(..)),
-        }
-    }
-
-    pub(crate) fn needs_v3(&self) -> bool {
-        matches!(
-            self,
-            Self::PutUser { .. }
-                | Self::SetTopicPermissions { .. }
-                | Self::SetVhostInfo(..)
-                | Self::SetParameter { .. }
-        )
     }
 }

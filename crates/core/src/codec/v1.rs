@@ -7,28 +7,23 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use postcard::{DeserializerError, UnexpectedEnd};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::command::{self, Command, ExchangeKind, Overflow};
 use crate::dead_letter::Retry;
 use crate::exchange::{self, ExchangeId};
-use crate::hash::encode_into;
+
 use crate::ids::{ConsumerId, ExchangeName, Millis, QueueId, QueueName, SessionId};
 use crate::queue::{self, Totals};
 
-/// Declares a released shape, and its conversions from and to the live type. The block after it fills in later fields.
+/// Declares a released shape, and its conversion to the live type. The block after it fills in later fields.
 macro_rules! frozen {
     ($name:ident = $live:ty { $($field:ident: $type:ty,)* } { $($later:tt)* }) => {
-        #[derive(Serialize, Deserialize)]
+        #[derive(Deserialize)]
         pub(crate) struct $name {
             $($field: $type,)*
         }
 
-        impl From<$live> for $name {
-            fn from(live: $live) -> Self {
-                Self { $($field: live.$field.into(),)* }
-            }
-        }
 
         impl From<$name> for $live {
             fn from(frozen: $name) -> Self {
@@ -94,26 +89,10 @@ frozen!(
     } {}
 );
 
-impl From<Arc<command::Settings>> for Settings {
-    fn from(live: Arc<command::Settings>) -> Self {
-        Arc::unwrap_or_clone(live).into()
-    }
-}
-
 impl From<Settings> for Arc<command::Settings> {
     fn from(frozen: Settings) -> Self {
         Self::new(frozen.into())
     }
-}
-
-/// Version 1 can encode all that a patch sets.
-pub(crate) fn has_settings(patch: &command::SettingsPatch) -> bool {
-    *patch == SettingsPatch::from(patch.clone()).into()
-}
-
-/// The same for an exchange.
-pub(crate) fn has_exchange_settings(patch: &command::ExchangeSettingsPatch) -> bool {
-    *patch == ExchangeSettingsPatch::from(patch.clone()).into()
 }
 
 // The variant numbers of the commands that carry settings.
@@ -121,33 +100,6 @@ const DECLARE_QUEUE: u8 = 0;
 const UPDATE_QUEUE: u8 = 1;
 const DECLARE_EXCHANGE: u8 = 15;
 const UPDATE_EXCHANGE: u8 = 16;
-
-/// Appends a command as version 1 encodes it.
-pub(crate) fn encode_command(command: &Command, bytes: &mut Vec<u8>) {
-    match command {
-        Command::DeclareQueue { name, settings } => {
-            encode_into(
-                &(DECLARE_QUEUE, name, SettingsPatch::from((**settings).clone())),
-                bytes,
-            );
-        }
-        Command::UpdateQueue { name, settings } => {
-            encode_into(
-                &(UPDATE_QUEUE, name, SettingsPatch::from((**settings).clone())),
-                bytes,
-            );
-        }
-        Command::DeclareExchange { name, kind, settings } => {
-            let settings = ExchangeSettingsPatch::from(settings.clone());
-            encode_into(&(DECLARE_EXCHANGE, name, kind, settings), bytes);
-        }
-        Command::UpdateExchange { name, settings } => {
-            let settings = ExchangeSettingsPatch::from(settings.clone());
-            encode_into(&(UPDATE_EXCHANGE, name, settings), bytes);
-        }
-        unchanged => encode_into(unchanged, bytes),
-    }
-}
 
 /// Decodes the command at the start of `bytes`, and returns what follows it.
 pub(crate) fn take_command(

@@ -1,4 +1,4 @@
-//! The commands of the state machine, with the subject and the first version of each. Each log entry is a [batch](crate::batch) of commands from many clients.
+//! The commands of the state machine, with the subject of each. Each log entry is a [batch](crate::batch) of commands from many clients.
 
 mod arguments;
 
@@ -9,21 +9,21 @@ use serde::{Deserialize, Serialize};
 pub use self::arguments::*;
 use crate::access::AccessChange;
 pub use crate::annotations::{Annotations, annotation_bytes, check_annotations};
-use crate::codec::v1;
+
 pub use crate::dead_letter::{CopyLimits, LettersOf, LocatedLetters, Locations, StoredFields, UnreadLetter};
 pub use crate::exchange::names_delayed_type;
 use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, ScheduleName,
     SessionId, Token, VhostName,
 };
-use crate::placement::{Define, MoveStep, PlacementChange, ShardChange};
+use crate::placement::{Define, PlacementChange, ShardChange};
 use crate::policy::{Policy, PolicyId};
 use crate::schedule::ScheduleChange;
 pub use crate::setting_value::{Given, Literal};
 pub use crate::settings::{
     DelayedRetry, DelayedReturns, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch,
 };
-use crate::sites::SiteChange;
+
 use crate::version::MachineVersion;
 
 /// The name of a vhost's exchange that routes by queue name.
@@ -150,7 +150,7 @@ pub enum Command {
         session: SessionId,
         /// Within the session.
         consumer: ConsumerId,
-        /// Most unsettled deliveries: 0 (paused) to [`MachineVersion::credit_max`].
+        /// Most unsettled deliveries: 0 (paused) to [`UNLIMITED_CREDIT`](crate::limits::UNLIMITED_CREDIT).
         credit: u32,
     },
     /// A node's process has started. Waiting lease requests of its earlier incarnations are cancelled, and their
@@ -263,7 +263,7 @@ pub enum Command {
         consumer: ConsumerId,
         /// The queue.
         queue: QueueName,
-        /// Most unsettled deliveries: 0 (paused) to [`MachineVersion::credit_max`].
+        /// Most unsettled deliveries: 0 (paused) to [`UNLIMITED_CREDIT`](crate::limits::UNLIMITED_CREDIT).
         credit: u32,
         /// None = until the session ends.
         lease: Option<Millis>,
@@ -424,7 +424,7 @@ pub enum Command {
         consumer: ConsumerId,
         /// The highest [grant](Token::grant) of this group that the node has passed on to its client.
         passed: u64,
-        /// Most deliveries after that one: 0 to [`MachineVersion::credit_max`].
+        /// Most deliveries after that one: 0 to [`UNLIMITED_CREDIT`](crate::limits::UNLIMITED_CREDIT).
         credit: u32,
     },
     /// In the root: changes the [stored offset](crate::stream::NamedReader) of a reader, unless its name is another user's. The reply to
@@ -562,179 +562,14 @@ impl Command {
         }
     }
 
-    /// The first version that has this command. A node that supports only older ones cannot decode it.
-    ///
-    /// Names are not looked at: one in another vhost than `/` is proposed only if that vhost exists, which takes
-    /// version 2.
+    /// The version that must be in force before a node proposes this command: the first that has it, or
+    /// [the floor](MachineVersion::FLOOR). A node that supports only older ones cannot decode it.
     #[must_use]
     pub fn machine_version(&self) -> MachineVersion {
-        let v1_if = |fits: bool| {
-            if fits {
-                MachineVersion::V1
-            } else {
-                MachineVersion::V2
-            }
-        };
-        // No wildcard: a new command must name its version.
         match self {
             Self::ChangeReaderAs { .. } => MachineVersion::V7,
-            Self::Transact {
-                settlements,
-                publishes,
-            } if crate::transact::is_large(settlements, publishes) => MachineVersion::V6,
-            Self::ChangePlacement(change)
-                if matches!(**change, PlacementChange::Move(MoveStep::VerifiedSwitch { .. })) =>
-            {
-                MachineVersion::V6
-            }
-            Self::ChangeShard(ShardChange::Import(import)) if import.needs_v6() => MachineVersion::V6,
-            Self::ChangeShard(ShardChange::RouteLetters(_)) => MachineVersion::V6,
-            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
-                if settings.needs_v6() =>
-            {
-                MachineVersion::V6
-            }
-            Self::SetPolicy(policy) if policy.queue.needs_v6() => MachineVersion::V6,
-            Self::DeclareExchange {
-                kind: ExchangeKind::LocalRandom,
-                ..
-            }
-            | Self::ChangeReader { .. }
-            | Self::SetLinkCredit { .. } => MachineVersion::V6,
-            Self::Settle { settlements } | Self::Transact { settlements, .. }
-                if (settlements.iter())
-                    .any(|settlement| matches!(settlement.verdict, Verdict::Annotate(_))) =>
-            {
-                MachineVersion::V6
-            }
-            _ if (self.publishes().iter())
-                .any(|publish| matches!(publish.target, Target::Replayed { .. })) =>
-            {
-                MachineVersion::V6
-            }
-            Self::ChangePlacement(change)
-                if matches!(
-                    **change,
-                    PlacementChange::DeleteCheck(..) | PlacementChange::Move(MoveStep::BeginWithin(..))
-                ) =>
-            {
-                MachineVersion::V5
-            }
-            Self::ChangeSites(change)
-                if matches!(
-                    **change,
-                    SiteChange::RecordFork(_) | SiteChange::RecordSalvaged(_)
-                ) =>
-            {
-                MachineVersion::V5
-            }
-            Self::ChangeAccess(change) if change.needs_v5() => MachineVersion::V5,
-            _ if (self.publishes().iter())
-                .any(|publish| matches!(publish.target, Target::Import(_) | Target::Replay(_))) =>
-            {
-                MachineVersion::V5
-            }
-            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
-                if settings.needs_v5() =>
-            {
-                MachineVersion::V5
-            }
-            Self::SetPolicy(policy) if policy.queue.needs_v5() => MachineVersion::V5,
-            Self::TrimStream { .. } | Self::Pack(_) => MachineVersion::V5,
-            Self::SetWallOffset(_)
-            | Self::RouteLetters { .. }
-            | Self::SetCopyLimits(_)
-            | Self::BindAsDeclared { .. }
-            | Self::ChangeSites(_)
-            | Self::ChangeShard(_) => MachineVersion::V4,
-            Self::ChangePlacement(change)
-                if matches!(
-                    **change,
-                    PlacementChange::SetUnavailable(_)
-                        | PlacementChange::Restart(..)
-                        | PlacementChange::Move(_)
-                        | PlacementChange::CreateReplicated { .. }
-                ) =>
-            {
-                MachineVersion::V4
-            }
-            Self::DeclareExchange { settings, .. } if settings.declared_by.is_some() => MachineVersion::V4,
-            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
-                if settings.needs_v3() =>
-            {
-                MachineVersion::V3
-            }
-            Self::DeclareExchange {
-                kind: ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash,
-                ..
-            }
-            | Self::Offer(_)
-            | Self::SetPolicy(_)
-            | Self::ClearPolicy(_)
-            | Self::ChangeSchedule { .. }
-            | Self::ChangePlacement(_)
-            | Self::Define(_)
-            | Self::SetCreditInEpoch { .. }
-            | Self::AttachConnection { .. }
-            | Self::InterruptSession { .. }
-            | Self::NodeGone { .. }
-            | Self::DeleteQueueIgnoringLeases { .. }
-            | Self::DeleteExchangeIfNoSource { .. } => MachineVersion::V3,
-            Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. }
-                if settings.hash_header.is_some()
-                    || settings.placement.is_some()
-                    || settings.declared_arguments.is_some() =>
-            {
-                MachineVersion::V3
-            }
-            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. } => {
-                v1_if(v1::has_settings(settings))
-            }
-            Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. } => {
-                v1_if(v1::has_exchange_settings(settings))
-            }
-            Self::ChangeAccess(change) if change.needs_v3() => MachineVersion::V3,
-            Self::Operate { messages, .. }
-                if messages
-                    .iter()
-                    .any(|selector| matches!(selector, Selector::Copy(_))) =>
-            {
-                MachineVersion::V3
-            }
-            Self::Publish(publish) => v1_if(publish.target.extra_keys().is_none()),
-            Self::Transact { publishes, .. } => v1_if(
-                publishes
-                    .iter()
-                    .all(|publish| publish.target.extra_keys().is_none()),
-            ),
-            Self::PurgeQueue { .. }
-            | Self::DeleteQueue { .. }
-            | Self::Lease { .. }
-            | Self::Settle { .. }
-            | Self::AttachSession { .. }
-            | Self::CloseSession { .. }
-            | Self::Consume { .. }
-            | Self::CancelConsumer { .. }
-            | Self::SetCredit { .. }
-            | Self::NodeUp { .. }
-            | Self::NodeDown { .. }
-            | Self::Tick
-            | Self::DeleteExchange { .. }
-            | Self::Bind(_)
-            | Self::Unbind(_)
-            | Self::PauseQueue { .. }
-            | Self::DetachSession { .. }
-            | Self::NodeSilent { .. }
-            | Self::Operate { .. } => MachineVersion::V1,
-            Self::AbortSession { .. }
-            | Self::BeginLeadership
-            | Self::Subscribe { .. }
-            | Self::Get { .. }
-            | Self::SetSharedCredit { .. }
-            | Self::DeclareVhost { .. }
-            | Self::DeleteVhost { .. }
-            | Self::ChangeAccess(_) => MachineVersion::V2,
-            Self::Upgrade { to } => MachineVersion::V2.max(*to),
+            Self::Upgrade { to } => MachineVersion::FLOOR.max(*to),
+            _ => MachineVersion::FLOOR,
         }
     }
 }

@@ -83,8 +83,7 @@ impl StateMachine {
             None => self.shard_role.is_some(),
         };
         let lines = queue.backlog.line_lengths();
-        let mut lines =
-            lines.filter(|(target, _)| self.version >= MachineVersion::V6 && is_elsewhere(target));
+        let mut lines = lines.filter(|(target, _)| is_elsewhere(target));
         let (target, length) = lines.next()?;
         Some((target, length + lines.map(|(_, length)| length).sum::<u64>()))
     }

@@ -8,7 +8,6 @@ use super::{CopiedLease, Export, Import, Inventory, Item, Move, MoveStep, MovedE
 use crate::exchange::Node;
 use crate::ids::{ShardId, Timestamp};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// Most dedup ids in one import.
 const DEDUP_IDS_AT_ONCE: usize = 2_048;
@@ -43,7 +42,7 @@ impl StateMachine {
             copy,
             sources: self.sources_of_move(),
             to: self.target_of_move().cloned(),
-            is_verified: self.version >= MachineVersion::V6 && !is_mutant,
+            is_verified: !is_mutant,
             grants: 0,
             leases: Vec::new(),
             dedup_ids: Vec::new(),
@@ -121,8 +120,7 @@ impl Copier {
         .collect()
     }
 
-    /// The groups whose [inventory](StateMachine::inventory) the conclusion needs. None before machine version 6, because a
-    /// node of an older release cannot answer.
+    /// The groups whose [inventory](StateMachine::inventory) the conclusion needs.
     #[must_use]
     pub fn inventoried_groups(&self) -> Vec<ShardId> {
         match self.is_verified {

@@ -215,7 +215,7 @@ impl StateMachine {
         &self.moves
     }
 
-    /// The groups that hold the state of the running move. Before machine version 6, only those of its queues count.
+    /// The groups that hold the state of the running move.
     #[must_use]
     pub fn sources_of_move(&self) -> BTreeSet<ShardId> {
         let members = self
@@ -223,8 +223,7 @@ impl StateMachine {
             .current
             .iter()
             .flat_map(|current| current.members(self));
-        let members =
-            members.filter(|member| self.version >= MachineVersion::V6 || matches!(member, Node::Queue(_)));
+
         let placements = BTreeSet::from_iter(members.map(|member| self.placement_of_node(member)));
         let groups = placements.into_iter().flat_map(|name| {
             let placement = name.and_then(|name| self.placements.by_name.get(name));

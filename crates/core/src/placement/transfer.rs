@@ -219,20 +219,6 @@ impl Item {
 }
 
 impl Import {
-    pub(crate) fn needs_v6(&self) -> bool {
-        self.items.iter().any(|Item(piece)| match piece {
-            Piece::Message(_, message) => !message.annotated.annotations.is_empty(),
-            Piece::Chunk(_, chunk) => chunk.annotations().is_some(),
-            Piece::Bucket(..)
-            | Piece::Consumer(..)
-            | Piece::Marks(..)
-            | Piece::Turn(..)
-            | Piece::Succession(..)
-            | Piece::Replaced(..) => true,
-            _ => false,
-        })
-    }
-
     pub(crate) fn contents(&self) -> usize {
         self.items.iter().filter_map(Item::content).count()
     }
@@ -367,25 +353,21 @@ impl StateMachine {
                     .map(|stream| stream.head);
                 Box::new(chunks.chain(head.map(|head| (head.next_offset, Piece::StreamHead(id, head)))))
             }
-            Part::Buckets if self.version >= MachineVersion::V6 => {
-                Box::new(buckets.iter_from(start).filter_map(move |(number, bucket)| {
-                    Some((
-                        number,
-                        Piece::Bucket(id, Box::new(queue.copied_bucket(number, *bucket)?)),
-                    ))
-                }))
-            }
-            Part::Consumers if self.version >= MachineVersion::V6 => {
+            Part::Buckets => Box::new(buckets.iter_from(start).filter_map(move |(number, bucket)| {
+                Some((
+                    number,
+                    Piece::Bucket(id, Box::new(queue.copied_bucket(number, *bucket)?)),
+                ))
+            })),
+            Part::Consumers => {
                 let consumers = self.copied_consumers(queue).split_off(&start).into_iter();
                 Box::new(consumers.map(move |(turn, consumer)| (turn, Piece::Consumer(id, consumer))))
             }
-            Part::Turns if self.version >= MachineVersion::V6 => {
+            Part::Turns => {
                 let turns = queue.turns_from(start);
                 Box::new(turns.map(move |(number, group, lead)| (number, Piece::Turn(id, group, lead))))
             }
-            Part::ExchangeDedupIds | Part::Requests | Part::Buckets | Part::Consumers | Part::Turns => {
-                Box::new(std::iter::empty())
-            }
+            Part::ExchangeDedupIds | Part::Requests => Box::new(std::iter::empty()),
         }
     }
 
@@ -395,19 +377,15 @@ impl StateMachine {
         position: u64,
         record: &Record,
     ) -> impl Iterator<Item = Piece> + use<> {
-        let (id, is_v6) = (queue.head.id, self.version >= MachineVersion::V6);
+        let id = queue.head.id;
         let mut message = Message::of(queue, position, record, self.expiry_of(id, position, record));
         // A redrive in one of several partitions cannot be undone, and its id is unique only there.
-        if !is_v6 || self.is_one_of_several() {
+        if self.is_one_of_several() {
             message.record.forget_redrive();
         }
         let (suspect, is_replayed) = (record.suspect(), record.is_replayed());
-        let marks = (is_v6 && (suspect.is_some() || is_replayed)).then_some(Piece::Marks(
-            id,
-            record.id,
-            suspect,
-            is_replayed,
-        ));
+        let marks =
+            (suspect.is_some() || is_replayed).then_some(Piece::Marks(id, record.id, suspect, is_replayed));
         let succession = (record.succession()).map(|succession| Piece::Succession(id, record.id, succession));
         std::iter::once(Piece::Message(id, Box::new(message)))
             .chain(marks)

@@ -153,16 +153,6 @@ impl SettingsPatch {
             ..Self::default()
         }
     }
-
-    pub(crate) fn without_adopted(self) -> Self {
-        Self {
-            two_priorities: None,
-            declared_arguments: None,
-            dedup_header: None,
-            delayed_retry: None,
-            ..self
-        }
-    }
 }
 
 fn check_rate(prefix: &str, rate: Option<Rate>, burst: u32) -> Result<(), Rejection> {

@@ -44,9 +44,11 @@ use crate::wall_time::{DeliveryTime, WallOffset};
 pub(super) const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The frames of a snapshot. Persisted: new kinds are added last, and any other change needs a new version.
+/// Those that are not serialized occur only in old snapshots.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Frame<'a> {
     Root(Cow<'a, Root>),
+    #[serde(skip_serializing)]
     QueueV1(v1::QueueHead),
     /// Of the queue before it.
     Groups {
@@ -71,6 +73,7 @@ pub(super) enum Frame<'a> {
         consumers: Cow<'a, [(ConsumerId, Consumer)]>,
     },
     /// After all queues.
+    #[serde(skip_serializing)]
     ExchangeV1(v1::ExchangeHead),
     /// After all exchanges.
     Binding(Cow<'a, Binding>),
@@ -89,11 +92,12 @@ pub(super) enum Frame<'a> {
     },
     /// Behind its session, unless it is that of a new consumer.
     Quantum(SessionId, ConsumerId, Quantum),
-    /// In place of `QueueV1` from version 2 on.
+
     Queue(Cow<'a, Head>),
-    /// In place of `ExchangeV1` from version 2 on.
+
     Exchange(Cow<'a, ExchangeHead>),
     /// The position of an isolated message of the queue before it.
+    #[serde(skip_serializing)]
     Isolated(u64),
     /// Oldest first.
     Leadership(LeadershipStart),

@@ -788,6 +788,8 @@ mod tests {
         let (name, mandatory) = (exchange, true);
         let target = Target::Exchange { name, mandatory };
         apply(&mut broker, Command::Publish(Publish { target, messages }));
+        let to = MachineVersion::FLOOR;
+        apply(&mut broker, Command::Upgrade { to });
 
         let mut bytes = Vec::new();
         let snapshot = broker.snapshot();

@@ -26,7 +26,16 @@ impl Snapshot {
     /// # Errors
     ///
     /// The first that the sink returns; nothing is written after it.
+    ///
+    /// # Panics
+    ///
+    /// If the state is below [the floor](MachineVersion::FLOOR), whose frames only earlier releases can write.
     pub fn write<E>(&self, sink: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        assert!(
+            self.version >= MachineVersion::FLOOR,
+            "a group writes no snapshot under machine version {}",
+            self.version
+        );
         let mut writer = Writer {
             sink,
             buffer: vec![self.version.0],
@@ -45,16 +54,13 @@ impl Snapshot {
             full_targets,
             dedup,
             buckets,
-            isolated,
+
             suspects_wait,
             awaited_consumers,
             stream,
         } in &self.queues
         {
-            writer.frame(&match self.version {
-                MachineVersion::V1 => Frame::QueueV1(head.clone().into()),
-                _ => Frame::Queue(Cow::Borrowed(head)),
-            })?;
+            writer.frame(&Frame::Queue(Cow::Borrowed(head)))?;
             for (number, page) in groups.pages() {
                 let page = Cow::Borrowed(page);
                 writer.frame(&Frame::Groups { number, page })?;
@@ -63,29 +69,28 @@ impl Snapshot {
             if !mutant!("snapshot-without-dedup") {
                 writer.window(dedup)?;
             }
-            if self.version > MachineVersion::V1 {
-                for (position, record) in records.iter() {
-                    if let Some(history) = record.history() {
-                        writer.frame(&Frame::DeathRecords(position, Cow::Borrowed(history)))?;
-                        if let Some(exchange) = &history.last_exchange {
-                            writer.frame(&Frame::LastDeathExchange(position, exchange.clone()))?;
-                        }
+
+            for (position, record) in records.iter() {
+                if let Some(history) = record.history() {
+                    writer.frame(&Frame::DeathRecords(position, Cow::Borrowed(history)))?;
+                    if let Some(exchange) = &history.last_exchange {
+                        writer.frame(&Frame::LastDeathExchange(position, exchange.clone()))?;
                     }
-                    if let Some(in_token) = record.lease().and_then(|lease| lease.token_position) {
-                        writer.frame(&Frame::TokenPosition(position, in_token))?;
-                    }
-                    if record.is_replayed() {
-                        writer.frame(&Frame::Replayed(position))?;
-                    }
-                    if let Some(succession) = record.succession() {
-                        writer.frame(&Frame::Succession(position, succession))?;
-                    }
-                    if let Some(annotations) = record.annotations() {
-                        writer.frame(&Frame::Annotations(position, annotations.clone()))?;
-                    }
-                    if let Some(suspect) = record.suspect() {
-                        writer.frame(&Frame::Suspect(position, suspect))?;
-                    }
+                }
+                if let Some(in_token) = record.lease().and_then(|lease| lease.token_position) {
+                    writer.frame(&Frame::TokenPosition(position, in_token))?;
+                }
+                if record.is_replayed() {
+                    writer.frame(&Frame::Replayed(position))?;
+                }
+                if let Some(succession) = record.succession() {
+                    writer.frame(&Frame::Succession(position, succession))?;
+                }
+                if let Some(annotations) = record.annotations() {
+                    writer.frame(&Frame::Annotations(position, annotations.clone()))?;
+                }
+                if let Some(suspect) = record.suspect() {
+                    writer.frame(&Frame::Suspect(position, suspect))?;
                 }
             }
             for (number, page) in due_times.pages() {
@@ -105,9 +110,6 @@ impl Snapshot {
             }
             for (number, page) in buckets.pages() {
                 writer.frame(&Frame::Buckets(number, Cow::Borrowed(page)))?;
-            }
-            for position in isolated {
-                writer.frame(&Frame::Isolated(*position))?;
             }
             if let Some(wait) = suspects_wait {
                 writer.frame(&Frame::SuspectsWait(*wait))?;
@@ -151,10 +153,7 @@ impl Snapshot {
             writer.pages(records)?;
         }
         for SavedExchange { head, dedup, .. } in &self.exchanges {
-            writer.frame(&match self.version {
-                MachineVersion::V1 => Frame::ExchangeV1(head.clone().into()),
-                _ => Frame::Exchange(Cow::Borrowed(head)),
-            })?;
+            writer.frame(&Frame::Exchange(Cow::Borrowed(head)))?;
             writer.window(dedup)?;
         }
         for exchange in &self.exchanges {
@@ -254,7 +253,7 @@ impl Snapshot {
         if self.wall_offset.0 != 0 {
             writer.frame(&Frame::WallOffset(self.wall_offset))?;
         }
-        if self.header_generation != 0 && self.version >= MachineVersion::V4 {
+        if self.header_generation != 0 {
             writer.frame(&Frame::HeaderGeneration(self.header_generation))?;
         }
         if self.copy_limits != CopyLimits::default() {

@@ -99,10 +99,6 @@ impl Settings {
 }
 
 impl SettingsPatch {
-    pub(crate) fn needs_v5(&self) -> bool {
-        self.queue_type.is_some() || self.max_age.is_some() || self.sets_history()
-    }
-
     /// Whether it sets a limit of a history.
     #[must_use]
     pub fn sets_history(&self) -> bool {

@@ -6,7 +6,7 @@ mod version_6;
 mod version_7;
 
 use std::assert_matches;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -42,13 +42,15 @@ use quorate_core::{MachineVersion, RestoreError, StateMachine, UnsupportedVersio
 
 use crate::log::{Log, annotate, annotations, link_credit, patch, queue, subscribe};
 use crate::streams::{RECOVERED_AT, stream, trim, with_history};
+use crate::support;
 
-const V1: MachineVersion = MachineVersion::V1;
-const V2: MachineVersion = MachineVersion::V2;
-const V3: MachineVersion = MachineVersion::V3;
-const V4: MachineVersion = MachineVersion::V4;
-const V5: MachineVersion = MachineVersion::V5;
+const V1: MachineVersion = MachineVersion(1);
+const V2: MachineVersion = MachineVersion(2);
+const V3: MachineVersion = MachineVersion(3);
+const V4: MachineVersion = MachineVersion(4);
+const V5: MachineVersion = MachineVersion(5);
 const V6: MachineVersion = MachineVersion::V6;
+const FLOOR: MachineVersion = MachineVersion::FLOOR;
 /// The newest version that a release has.
 pub(crate) const RELEASED: MachineVersion = V6;
 
@@ -56,7 +58,7 @@ fn exchange(name: &str) -> ExchangeName {
     ExchangeName::new(name).unwrap()
 }
 
-/// One of each command, with every field set.
+/// One of each command of version 1, with every field set.
 fn requests() -> Vec<Request> {
     let queue = || QueueName::new("jobs").unwrap();
     let settings = SettingsPatch {
@@ -281,7 +283,7 @@ fn contents() -> Vec<Bytes> {
 }
 
 fn sample() -> Bytes {
-    batch::encode(V1, Timestamp(1_700_000_000_000), &requests(), &contents())
+    batch::encode(FLOOR, Timestamp(1_700_000_000_000), &requests(), &contents())
 }
 
 #[test]
@@ -293,7 +295,7 @@ fn a_batch_comes_back_as_it_was() {
     assert_eq!(decoded.contents, contents());
     assert_eq!(decoded.content_lengths(), [0, 19, 7]);
     assert_eq!(
-        batch::encode(V1, decoded.at, &decoded.requests, &decoded.contents),
+        batch::encode(FLOOR, decoded.at, &decoded.requests, &decoded.contents),
         encoded
     );
 }
@@ -313,21 +315,27 @@ fn a_command_that_comes_again_keeps_its_own_id() {
             command,
         })
         .collect();
-    let encoded = batch::encode(V1, Timestamp(1), &requests, &[contents(), contents()].concat());
+    let encoded = batch::encode(FLOOR, Timestamp(1), &requests, &[contents(), contents()].concat());
     assert_eq!(Batch::decode(encoded).unwrap().requests, requests);
 }
 
 #[test]
 fn the_length_of_a_batch_is_known_before_it_is_encoded() {
-    let length =
-        |requests: &[Request], contents: &[Bytes]| batch::encode(V2, Timestamp(1), requests, contents).len();
+    let length = |requests: &[Request], contents: &[Bytes]| {
+        batch::encode(FLOOR, Timestamp(1), requests, contents).len()
+    };
     let added = length(&requests(), &contents()) - length(&[], &[]);
     assert_eq!(batch::encoded_len(&requests(), &contents()), added);
 }
 
 #[test]
+fn no_batch_is_written_below_the_floor() {
+    assert_eq!(batch::encode(V1, Timestamp(5), &[], &[])[0], FLOOR.0);
+}
+
+#[test]
 fn an_empty_batch_is_one_too() {
-    let encoded = batch::encode(V1, Timestamp(5), &[], &[]);
+    let encoded = batch::encode(FLOOR, Timestamp(5), &[], &[]);
     assert_eq!(Batch::decode(encoded).unwrap().requests, []);
 }
 
@@ -346,7 +354,7 @@ fn a_content_is_found_by_its_number_and_not_copied() {
 
 #[test]
 fn a_publish_without_its_contents_is_no_batch() {
-    let encoded = batch::encode(V1, Timestamp(1), &requests(), &contents()[..2]);
+    let encoded = batch::encode(FLOOR, Timestamp(1), &requests(), &contents()[..2]);
     assert_matches!(Batch::decode(encoded), Err(BatchError::Malformed(_)));
 }
 
@@ -354,7 +362,7 @@ fn a_publish_without_its_contents_is_no_batch() {
 fn a_name_is_checked_where_it_is_decoded() {
     let name = QueueName::new("xyz").unwrap();
     let encoded = batch::encode(
-        V1,
+        FLOOR,
         Timestamp(1),
         &[Request {
             id: None,
@@ -387,26 +395,28 @@ fn outcomes_come_back_as_they_were() {
     }
 }
 
-/// Logs outlive the program that wrote them. A sample is never changed; a new
-/// version gets one of its own.
 #[test]
 fn version_1_can_be_read() {
-    let kept = kept("batch-v1.bin", &sample());
-    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests());
+    let kept = read_sample("batch-v1.bin");
+    let decoded = Batch::decode(kept.clone()).unwrap();
+    assert_eq!(
+        (kept[0], decoded.requests, decoded.contents),
+        (1, requests(), contents())
+    );
     assert_eq!(batch::content(&kept, 1).unwrap(), contents()[1]);
-    assert_eq!(kept, sample(), "version 1 is written otherwise than it was");
 }
 
-/// The same of snapshots.
 #[test]
 fn version_1_of_a_snapshot_can_be_restored() {
-    check_kept_snapshot("snapshot-v1.bin", &replay(history()), V1);
+    let mut log = entries_of_snapshots();
+    log.remove(1);
+    check_kept_snapshot("snapshot-v1.bin", replay(log), V1);
 }
 
 #[test]
 fn version_2_can_be_read() {
     let requests = [requests(), vec![upgrade(V2)]].concat();
-    let written = batch::encode(V2, Timestamp(1_700_000_000_000), &requests, &contents());
+    let written = encode(V2, Timestamp(1_700_000_000_000), &requests, &contents());
     let kept = kept("batch-v2.bin", &written);
     assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
     assert_eq!(kept, written, "version 2 is written otherwise than it was");
@@ -414,9 +424,12 @@ fn version_2_can_be_read() {
 
 #[test]
 fn version_2_of_a_snapshot_can_be_restored() {
-    let mut log = history();
-    log.insert(1, batch::encode(V1, Timestamp(1), &[upgrade(V2)], &[]));
-    check_kept_snapshot("snapshot-v2.bin", &replay(log), V2);
+    check_kept_snapshot("snapshot-v2.bin", replay(entries_of_snapshots()), V2);
+}
+
+/// Entries of version 1 that leave one of everything that its snapshot can hold. The second is an upgrade to version 2.
+fn entries_of_snapshots() -> Vec<Bytes> {
+    postcard::from_bytes(&read_sample("entries-v1.bin")).unwrap()
 }
 
 /// One of each command and setting that version 3 adds. Its state has a suspect, a trial and a session that cannot be
@@ -699,21 +712,9 @@ fn limits_and_schedules() -> Vec<Request> {
 }
 
 #[test]
-fn limits_and_schedules_need_version_3() {
-    for command in limits_of_version_3().into_iter().chain(schedules_of_version_3()) {
-        assert_eq!(command.machine_version(), V3, "{command:?}");
-        let contents = vec![Bytes::new(); command.contents()];
-        let mut entry = batch::encode(V2, Timestamp(1), &[Request { id: None, command }], &contents).to_vec();
-        assert_eq!(entry[0], V3.0);
-        entry[0] = V2.0;
-        assert_matches!(Batch::decode(entry.into()), Err(BatchError::Malformed(_)));
-    }
-}
-
-#[test]
 fn version_3_can_be_read_and_its_snapshot_restored() {
     let requests = [requests_of_version_3(), limits_and_schedules()].concat();
-    let written = batch::encode(V2, Timestamp(2), &requests, &vec![Bytes::from_static(b"body"); 5]);
+    let written = encode(V3, Timestamp(2), &requests, &vec![Bytes::from_static(b"body"); 5]);
     let kept = kept("batch-v3.bin", &written);
     assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
     assert_eq!(
@@ -721,9 +722,8 @@ fn version_3_can_be_read_and_its_snapshot_restored() {
         (3, &written),
         "version 3 is written otherwise than it was"
     );
-    let upgraded = batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]);
+    let upgraded = upgrade_entry(V3);
     let broker = replay([upgraded, written]);
-    check_kept_snapshot("snapshot-v3.bin", &broker, V3);
 
     let counts = broker
         .schedules(None)
@@ -733,6 +733,7 @@ fn version_3_can_be_read_and_its_snapshot_restored() {
         broker.counts(&QueueName::new("limited").unwrap()).unwrap().leased,
         1
     );
+    check_kept_snapshot("snapshot-v3.bin", broker, V3);
 }
 
 /// Each change of a placement, each use of one, and definitions that are added and then removed.
@@ -793,14 +794,14 @@ fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
     let entry = |commands: Vec<Command>| {
         let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
         let contents = requests.iter().map(|request| request.command.contents()).sum();
-        batch::encode(V3, Timestamp(2), &requests, &vec![Bytes::new(); contents])
+        encode(V3, Timestamp(2), &requests, &vec![Bytes::new(); contents])
     };
     let check = |name, written: Bytes| {
         let kept = kept(name, &written);
         assert_eq!(kept, written, "{name} is written otherwise than it was");
         kept
     };
-    let upgraded = batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]);
+    let upgraded = upgrade_entry(V3);
     let occurrence = Command::ChangeSchedule {
         name: ScheduleName::new("missing").unwrap(),
         change: Box::new(ScheduleChange::Placed {
@@ -812,20 +813,16 @@ fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
     };
     let commands = changes.map(|change| Command::ChangePlacement(change.into()));
     let commands = Vec::from_iter(commands.into_iter().chain(uses));
-    assert!(commands[..13].iter().all(|it| it.machine_version() == V3));
     let first = check("batch-v3-root.bin", entry([commands, vec![occurrence]].concat()));
     let root = replay([upgraded.clone(), first.clone()]);
-    check_kept_snapshot("snapshot-v3-root.bin", &root, V3);
 
     let define = |on: &StateMachine, root: &StateMachine| {
         let define = on.next_define(&root.definitions(shard).unwrap()).unwrap();
         Command::Define(define.into())
     };
     let adds = define(&StateMachine::before_log(), &root);
-    assert_eq!(adds.machine_version(), V3);
     let defined = replay([upgraded.clone(), entry(vec![adds.clone()])]);
     assert!(defined.probe_route(&exchange("x"), "key").0);
-    check_kept_snapshot("snapshot-v3-shard.bin", &defined, V3);
 
     let deletes = vec![
         Command::DeleteQueue {
@@ -845,6 +842,8 @@ fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
     );
     let last = replay([upgraded, both]);
     assert!(last.defined_revision() > defined.defined_revision() && last.queue(&queue).is_none());
+    check_kept_snapshot("snapshot-v3-shard.bin", defined, V3);
+    check_kept_snapshot("snapshot-v3-root.bin", root, V3);
 }
 
 /// The commands and values that the other samples lack. The state has an evicted client, a bisection, a repeated death
@@ -893,7 +892,7 @@ fn the_remaining_commands_and_frames_of_version_3_stay_readable() {
         let requests = Vec::from_iter(commands.into_iter().zip(1..).map(request));
         let contents = requests.iter().map(|request| request.command.contents()).sum();
         (
-            batch::encode(V3, Timestamp(at), &requests, &vec![Bytes::new(); contents]),
+            encode(V3, Timestamp(at), &requests, &vec![Bytes::new(); contents]),
             requests,
         )
     };
@@ -987,7 +986,7 @@ fn the_remaining_commands_and_frames_of_version_3_stay_readable() {
 
     let (written, requests) = entry(700_000, 9, last);
     let broker = replay([
-        batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]),
+        upgrade_entry(V3),
         entry(2, 7, first).0,
         entry(10_000, 8, vec![Command::Tick]).0,
         written.clone(),
@@ -997,7 +996,7 @@ fn the_remaining_commands_and_frames_of_version_3_stay_readable() {
     let kept = kept("batch-v3-more.bin", &written);
     assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
     assert_eq!(kept, written, "version 3 is written otherwise than it was");
-    check_kept_snapshot("snapshot-v3-more.bin", &broker, V3);
+    check_kept_snapshot("snapshot-v3-more.bin", broker, V3);
 }
 
 fn remaining_definitions_of_version_3() -> Vec<Command> {
@@ -1105,16 +1104,13 @@ fn version_4_can_be_read_and_its_snapshot_restored() {
         Command::SetWallOffset(quorate_core::WallOffset(-7_000)),
     ];
     let requests = commands.map(|command| Request { id: None, command });
-    let written = batch::encode(V4, Timestamp(20_000), &requests, &[Bytes::from_static(b"x")]);
-    let broker = replay([
-        batch::encode(V1, Timestamp(1), &[upgrade(V4)], &[]),
-        written.clone(),
-    ]);
+    let written = encode(V4, Timestamp(20_000), &requests, &[Bytes::from_static(b"x")]);
+    let broker = replay([upgrade_entry(V4), written.clone()]);
 
     let kept = kept("batch-v4.bin", &written);
     assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
     assert_eq!(kept, written, "version 4 is written otherwise than it was");
-    check_kept_snapshot("snapshot-v4.bin", &broker, V4);
+    check_kept_snapshot("snapshot-v4.bin", broker, V4);
 }
 
 #[test]
@@ -1127,7 +1123,7 @@ fn the_placement_changes_of_version_4_stay_readable() {
         id: None,
         command: Command::ChangePlacement(Box::new(change)),
     });
-    let written = batch::encode(V4, Timestamp(20_000), &requests, &[]);
+    let written = encode(V4, Timestamp(20_000), &requests, &[]);
 
     let kept = kept("batch-v4-placements.bin", &written);
     assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
@@ -1213,7 +1209,7 @@ fn the_other_commands_and_the_outcome_that_version_4_adds_stay_readable() {
         .chain(sites.map(|change| Command::ChangeSites(change.into())))
         .chain(letters);
     let requests = Vec::from_iter(commands.map(|command| Request { id: None, command }));
-    let written = batch::encode(V4, Timestamp(20_000), &requests, &[]);
+    let written = encode(V4, Timestamp(20_000), &requests, &[]);
     let entry = kept("batch-v4-more.bin", &written);
     assert_eq!(Batch::decode(entry.clone()).unwrap().requests, requests);
     assert_eq!(entry, written, "version 4 is written otherwise than it was");
@@ -1237,7 +1233,7 @@ fn the_declared_arguments_of_a_binding_stay_readable_and_end_with_it() {
         binding: binding.clone(),
         arguments: arguments.to_owned(),
     };
-    assert_eq!(bind("{}").under(V3), Command::Bind(binding.clone()));
+
     let declare = Command::DeclareExchange {
         name: exchange("events"),
         kind: ExchangeKind::Headers,
@@ -1245,18 +1241,19 @@ fn the_declared_arguments_of_a_binding_stay_readable_and_end_with_it() {
     };
     let entry = |commands: Vec<Command>| {
         let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
-        batch::encode(V4, Timestamp(20_000), &requests, &[])
+        encode(V4, Timestamp(20_000), &requests, &[])
     };
     let written = entry(vec![declare, bind(r#"{"x-a":1}"#), bind(r#"{"x-a":2}"#)]);
     assert_eq!(kept("batch-v4-bindings.bin", &written), written);
-    let log = [batch::encode(V1, Timestamp(1), &[upgrade(V4)], &[]), written];
+    let log = [upgrade_entry(V4), written];
     let arguments = |broker: &StateMachine| {
         let view = broker.exchange(&exchange("events")).unwrap();
         view.binding_arguments.get(&binding).map(ToString::to_string)
     };
     let broker = replay(log.clone());
-    check_kept_snapshot("snapshot-v4-bindings.bin", &broker, V4);
+
     assert_eq!(arguments(&broker).unwrap(), r#"{"x-a":1}"#);
+    check_kept_snapshot("snapshot-v4-bindings.bin", broker, V4);
 
     let again = entry(vec![
         Command::Unbind(binding.clone()),
@@ -1294,42 +1291,18 @@ fn version_5_is_written_as_it_was() {
         check(DeleteCheckStep::Empty(2)),
         check(DeleteCheckStep::End(1)),
     ];
-    let (version, requests) = (
-        MachineVersion::V5,
-        commands.map(|command| Request { id: None, command }),
-    );
-    let written = batch::encode(
+    let (version, requests) = (V5, commands.map(|command| Request { id: None, command }));
+    let written = encode(
         version,
         Timestamp(20_000),
         &requests,
         &[Bytes::from_static(b"\x01\0\0\0pbody")],
     );
     assert_eq!(kept("batch-v5.bin", &written), written);
-    let expiry = batch::encode(version, Timestamp(21_000), &[], &[]);
-    let broker = replay([
-        batch::encode(V1, Timestamp(1), &[upgrade(version)], &[]),
-        written,
-        expiry,
-    ]);
+    let expiry = encode(version, Timestamp(21_000), &[], &[]);
+    let broker = replay([upgrade_entry(version), written, expiry]);
     assert_eq!(broker.counts(&name("jobs")).unwrap().dead_letter_backlog, 1);
-    check_kept_snapshot("snapshot-v5.bin", &broker, version);
-}
-
-/// Checks that each command needs exactly this version, and that their batch equals the sample.
-fn check_kept_batch<const N: usize>(
-    sample: &str,
-    commands: [Command; N],
-    version: MachineVersion,
-) -> [Request; N] {
-    assert!(
-        commands
-            .iter()
-            .all(|command| command.machine_version() == version)
-    );
-    let requests = commands.map(|command| Request { id: None, command });
-    let written = batch::encode(version, Timestamp(20_000), &requests, &[]);
-    assert_eq!(kept(sample, &written), written);
-    requests
+    check_kept_snapshot("snapshot-v5.bin", broker, version);
 }
 
 /// Checks that the batch of these commands, with empty contents, equals the sample. Returns the commands as the sample has them.
@@ -1340,7 +1313,7 @@ pub(crate) fn check_kept_entry(
 ) -> Vec<Command> {
     let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
     let contents = requests.iter().map(|request| request.command.contents()).sum();
-    let written = batch::encode(
+    let written = encode(
         version,
         Timestamp(20_000),
         &requests,
@@ -1360,7 +1333,7 @@ pub(crate) fn check_kept_entry(
 /// A fork, a salvaged node, the rule on logins, and a running move with its longest pause.
 #[test]
 fn the_records_of_recoveries_are_written_as_they_were() {
-    let (version, jobs) = (MachineVersion::V5, QueueName::new("jobs").unwrap());
+    let (version, jobs) = (V5, QueueName::new("jobs").unwrap());
     let fork = quorate_core::fork::Fork {
         cluster: [7; 16],
         term: 3,
@@ -1379,28 +1352,25 @@ fn the_records_of_recoveries_are_written_as_they_were() {
         Command::ChangeAccess(AccessChange::SetLoginRule(quorate_core::access::LoginRule::Required).into()),
         Command::ChangePlacement(PlacementChange::Move(MoveStep::BeginWithin(request, Millis(9_000))).into()),
     ];
-    let requests = check_kept_batch("batch-v5-recovery.bin", commands, version);
+    let commands = check_kept_entry("batch-v5-recovery.bin", commands, version);
 
     let mut root = crate::log::Log::root_at(version);
     root.declare("jobs", patch!());
-    for request in requests {
-        root.run(request.command);
+    for command in commands {
+        root.run(command);
     }
     assert_eq!(root.broker.forks().of(fork.cluster), Some(&fork));
     assert_eq!(
         root.broker.moves().current.as_ref().unwrap().pause_max,
         Some(Millis(9_000))
     );
-    check_kept_snapshot("snapshot-v5-recovery.bin", &root.broker, version);
+    check_kept_snapshot("snapshot-v5-recovery.bin", root.broker, version);
 }
 
 #[test]
 fn issuers_of_version_5_keep_their_encoding() {
     use quorate_core::issuer::{Claim, Fetched, IssuerChange, IssuerSettings, KeyKind, SigningKey};
-    let (version, name) = (
-        MachineVersion::V5,
-        quorate_core::ids::IssuerName::new("corp").unwrap(),
-    );
+    let (version, name) = (V5, quorate_core::ids::IssuerName::new("corp").unwrap());
     let settings = IssuerSettings {
         url: "https://id.example".to_owned(),
         audience: "mq".to_owned(),
@@ -1439,15 +1409,15 @@ fn issuers_of_version_5_keep_their_encoding() {
     ];
     let commands =
         changes.map(|change| Command::ChangeAccess(AccessChange::ChangeIssuer(name.clone(), change).into()));
-    let requests = check_kept_batch("batch-v5-issuers.bin", commands, version);
+    let commands = check_kept_entry("batch-v5-issuers.bin", commands, version);
 
     let mut root = crate::log::Log::root_at(version);
-    for request in requests {
-        root.run(request.command);
+    for command in commands {
+        root.run(command);
     }
     let issuer = &root.broker.issuers()[&name];
     assert_eq!((&issuer.fetched, issuer.mappings.len()), (&fetched("current"), 1));
-    check_kept_snapshot("snapshot-v5-issuers.bin", &root.broker, version);
+    check_kept_snapshot("snapshot-v5-issuers.bin", root.broker, version);
 }
 
 /// The commands, values and outcomes that the other samples lack.
@@ -1519,7 +1489,7 @@ fn the_remaining_commands_of_version_5_stay_readable() {
             messages: Vec::new(),
         }),
     ];
-    check_kept_batch("batch-v5-more.bin", commands, V5);
+    check_kept_entry("batch-v5-more.bin", commands, V5);
 
     let problem = text("is a stream");
     let outcomes = [Err(Rejection::WrongQueueType { queue, problem })];
@@ -1531,7 +1501,7 @@ fn the_remaining_commands_of_version_5_stay_readable() {
 
 #[test]
 fn the_commands_of_streams_are_written_as_they_were() {
-    let (version, name) = (MachineVersion::V5, QueueName::new("events").unwrap());
+    let (version, name) = (V5, QueueName::new("events").unwrap());
     let info = VhostInfo {
         default_queue_type: Some(QueueType::Stream),
         ..VhostInfo::default()
@@ -1558,10 +1528,9 @@ fn the_commands_of_streams_are_written_as_they_were() {
             messages: vec![NewMessage::default()],
         }),
     ];
-    assert!(commands.iter().all(|it| it.machine_version() == version));
     let requests = commands.map(|command| Request { id: None, command });
     let contents = [&b"block"[..], b"replayed"].map(Bytes::from_static);
-    let written = batch::encode(version, Timestamp(20_000), &requests, &contents);
+    let written = encode(version, Timestamp(20_000), &requests, &contents);
     assert_eq!(kept("batch-v5-streams.bin", &written), written);
     assert_eq!(Batch::decode(written).unwrap().requests, requests);
 }
@@ -1632,7 +1601,7 @@ fn the_blocks_frames_and_pieces_of_streams_are_written_as_they_were() {
     };
     let command = Command::ChangeShard(ShardChange::Import(import.into()));
     let contents = vec![Bytes::new(); command.contents()];
-    let written = batch::encode(
+    let written = encode(
         version,
         Timestamp(20_000),
         &[Request { id: None, command }],
@@ -1648,13 +1617,18 @@ fn the_blocks_frames_and_pieces_of_streams_are_written_as_they_were() {
         if_empty,
         if_unused,
     });
-    check_kept_snapshot("snapshot-v5-streams.bin", &root.broker, version);
-    assert_eq!(root.apply_with(Command::Tick, &[]).effects.len(), 1);
+    check_kept_snapshot("snapshot-v5-streams.bin", root.broker, version);
+    let mut restored = support::restore(&read_sample("snapshot-v5-streams.bin"));
+    assert_eq!(
+        support::apply(&mut restored, root.now, Command::Tick)
+            .effects
+            .len(),
+        1
+    );
 }
 
-/// Version 5 refuses a batch with any of these.
 #[test]
-fn link_credit_and_annotations_need_version_6() {
+fn link_credit_and_annotations_stay_readable() {
     let token = Token {
         queue: QueueId(1),
         position: 2,
@@ -1673,13 +1647,7 @@ fn link_credit_and_annotations_need_version_6() {
             publishes: Vec::new(),
         },
     ];
-    for request in check_kept_batch("batch-v6-amqp1.bin", commands, V6) {
-        let requests = [request];
-        let written = batch::encode(V5, Timestamp(1), &requests, &[]);
-        assert_eq!(Batch::decode(written.clone()).unwrap().requests, requests);
-        let as_version_5 = [&[V5.0], &written[1..]].concat();
-        assert_matches!(Batch::decode(as_version_5.into()), Err(BatchError::Malformed(_)));
-    }
+    check_kept_entry("batch-v6-amqp1.bin", commands, V6);
     let reply = Reply::LinkCredit {
         unreported: 2,
         is_empty: true,
@@ -1736,7 +1704,7 @@ fn the_blocks_frames_and_pieces_with_annotations_and_link_credit_stay_readable()
             reason: String::new(),
         },
     );
-    check_kept_snapshot("snapshot-v6-amqp1.bin", &root.broker, V6);
+    check_kept_snapshot("snapshot-v6-amqp1.bin", support::restored(&root.broker), V6);
     let block = root.block_of(ShardId::ROOT, &root.short_run("failed", 1).unwrap());
     assert_eq!(kept("block-v6.bin", &block), block);
 
@@ -1758,7 +1726,7 @@ fn the_blocks_frames_and_pieces_with_annotations_and_link_credit_stay_readable()
             items: vec![item],
         };
         let command = Command::ChangeShard(ShardChange::Import(import.into()));
-        assert_eq!(command.machine_version(), V6);
+
         Request { id: None, command }
     };
     let requests = Vec::from_iter(items.into_iter().filter(|item| item.messages() > 0).map(request));
@@ -1769,14 +1737,16 @@ fn the_blocks_frames_and_pieces_with_annotations_and_link_credit_stay_readable()
 
 #[test]
 fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
-    let entry = |to| batch::encode(V1, Timestamp(1), &[upgrade(to)], &[]);
     assert_eq!(replay([]).machine_version(), V1);
-    assert_eq!(replay([entry(V2)]).machine_version(), V2);
-    assert_eq!(replay([entry(V2), entry(V1)]).machine_version(), V2);
+    assert_eq!(replay([upgrade_entry(V2)]).machine_version(), V2);
+    assert_eq!(
+        replay([upgrade_entry(FLOOR), upgrade_entry(V2)]).machine_version(),
+        FLOOR
+    );
 
     // The two versions hash an entry differently, so the hash shows which one applied it.
     let hash_after = |command| {
-        let meta = Batch::decode(entry(V2)).unwrap().meta(1);
+        let meta = Batch::decode(upgrade_entry(V2)).unwrap().meta(1);
         let mut broker = StateMachine::before_log();
         broker.apply(meta, &[Request { id: None, command }], &[]);
         let first = broker.state_hash();
@@ -1791,12 +1761,43 @@ fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
 #[test]
 fn an_upgrade_to_an_unknown_version_is_refused_by_its_first_byte() {
     let next = MachineVersion(MachineVersion::NEWEST.0 + 1);
-    let entry = batch::encode(V1, Timestamp(1), &[upgrade(next)], &[]);
+    let entry = upgrade_entry(next);
     assert_eq!(Batch::decode(entry.clone()), Err(UnsupportedVersion(next).into()));
 
     let mut mislabelled = entry.to_vec();
     mislabelled[0] = MachineVersion::NEWEST.0;
     assert_matches!(Batch::decode(mislabelled.into()), Err(BatchError::Malformed(_)));
+}
+
+/// A batch as the release of this version wrote it. From version 2 on, releases differ only in the first byte.
+fn encode(version: MachineVersion, at: Timestamp, requests: &[Request], contents: &[Bytes]) -> Bytes {
+    let mut bytes = batch::encode(version, at, requests, contents).to_vec();
+    if version < FLOOR {
+        bytes[0] = version.0;
+    }
+    bytes.into()
+}
+
+fn upgrade_entry(to: MachineVersion) -> Bytes {
+    encode(to, Timestamp(1), &[upgrade(to)], &[])
+}
+
+/// Checks that the sample has the state of this broker and, from the floor on, that the broker writes its bytes.
+pub(crate) fn check_kept_snapshot(name: &str, broker: StateMachine, version: MachineVersion) {
+    assert_eq!(broker.machine_version(), version);
+    if version < FLOOR {
+        return support::check_old_snapshot(name, &read_sample(name), broker);
+    }
+    let written = support::image(&broker);
+    let kept = kept(name, &written);
+    let restored = support::restore(&kept);
+    assert_eq!(restored.machine_version(), version);
+    assert_eq!(restored.state_hash(), broker.state_hash());
+    assert_eq!(support::image(&restored), kept);
+    assert_eq!(
+        kept, written,
+        "version {version} is written otherwise than it was"
+    );
 }
 
 fn upgrade(to: MachineVersion) -> Request {
@@ -1815,22 +1816,9 @@ fn replay(log: impl IntoIterator<Item = Bytes>) -> StateMachine {
     broker
 }
 
-pub(crate) fn check_kept_snapshot(name: &str, broker: &StateMachine, version: MachineVersion) {
-    let written = write(broker);
-    let kept = kept(name, &written);
-    let restored = StateMachine::restore([Ok::<_, std::io::Error>(&kept)].into_iter()).unwrap();
-    assert_eq!(restored.machine_version(), version);
-    assert_eq!(restored.state_hash(), broker.state_hash());
-    assert_eq!(write(&restored), kept);
-    assert_eq!(
-        kept, written,
-        "version {version} is written otherwise than it was"
-    );
-}
-
 #[test]
 fn a_snapshot_that_cannot_be_restored_says_why() {
-    let bytes = write(&StateMachine::before_log());
+    let bytes = support::image(&StateMachine::new());
     let restore = |bytes: &[u8]| StateMachine::restore([Ok::<_, std::io::Error>(bytes.to_vec())].into_iter());
     assert!(restore(&bytes).is_ok());
     assert_matches!(restore(&[]), Err(RestoreError::Truncated));
@@ -1850,286 +1838,25 @@ fn a_snapshot_that_cannot_be_restored_says_why() {
 }
 
 #[test]
+#[should_panic = "no snapshot under machine version 1"]
+fn no_snapshot_is_written_below_the_floor() {
+    support::image(&StateMachine::before_log());
+}
+
+#[test]
 fn a_sink_that_fails_ends_the_writing() {
     let mut pieces = 0;
     let mut sink = |_: &[u8]| {
         pieces += 1;
         Err("full")
     };
-    assert_eq!(
-        StateMachine::before_log().snapshot().write(&mut sink),
-        Err("full")
-    );
+    assert_eq!(StateMachine::new().snapshot().write(&mut sink), Err("full"));
     assert_eq!(pieces, 1);
-}
-
-/// Leaves behind one of everything that a snapshot can hold.
-fn history() -> Vec<Bytes> {
-    let name = |name: &str| QueueName::new(name).unwrap();
-    let declare = |queue: &str, settings| Command::DeclareQueue {
-        name: name(queue),
-        settings,
-    };
-    let publish = |queue: &str, delay, ttl| {
-        let message = NewMessage {
-            delay: Millis(delay),
-            ttl: Millis(ttl),
-            ..NewMessage::default()
-        };
-        Command::Publish(Publish::to_queue(name(queue), vec![message]))
-    };
-    let lease = |queue: &str, wait| Command::Lease {
-        queue: name(queue),
-        count_max: 1,
-        lease: None,
-        wait: Millis(wait),
-        node: NodeId(1),
-    };
-    let (session, consumer, node) = (SessionId(5), ConsumerId(1), NodeId(1));
-    let settled = |grant, position, verdict| Command::Settle {
-        settlements: vec![Settlement {
-            token: Token {
-                queue: QueueId(1 << 16 | 1),
-                position,
-                attempt: 1,
-                grant,
-            },
-            verdict,
-        }],
-    };
-    let target = SettingsPatch {
-        dead_letter_queue: Some(Some(name("failed"))),
-        ..SettingsPatch::default()
-    };
-    let consume = Command::Consume {
-        session,
-        consumer,
-        queue: name("pushed"),
-        credit: 2,
-        lease: None,
-        name: "w".to_owned(),
-        priority: 0,
-    };
-    let consume_alone = |n: u32| Command::Consume {
-        session,
-        consumer: ConsumerId(10 + n),
-        queue: name("single"),
-        credit: 1,
-        lease: None,
-        name: format!("single-{n}"),
-        priority: -1,
-    };
-    let grouped = |queue: &str, group: &str| {
-        let routing_fields = RoutingFields {
-            group: group.to_owned(),
-            ..RoutingFields::default()
-        };
-        let message = NewMessage {
-            priority: 4,
-            routing_fields: Some(routing_fields.into()),
-            ..NewMessage::default()
-        };
-        Command::Publish(Publish::to_queue(name(queue), vec![message]))
-    };
-    let bind_all = |queue: &str| {
-        Command::Bind(Binding {
-            source: exchange("all"),
-            destination: Destination::Queue(name(queue)),
-            routing_key: String::new(),
-            headers: None,
-        })
-    };
-    // Its copy in one of the queues becomes a dead letter that waits.
-    let routed = vec![
-        declare("left", Box::default()),
-        declare(
-            "right",
-            Box::new(SettingsPatch {
-                message_ttl: Some(Millis(10)),
-                dead_letter_exchange: Some(Some(exchange("missing"))),
-                ..SettingsPatch::default()
-            }),
-        ),
-        Command::DeclareExchange {
-            name: exchange("all"),
-            kind: ExchangeKind::Fanout,
-            settings: ExchangeSettingsPatch::default(),
-        },
-        bind_all("left"),
-        bind_all("right"),
-        Command::Publish(Publish {
-            target: Target::Exchange {
-                name: exchange("all"),
-                mandatory: false,
-            },
-            messages: vec![NewMessage {
-                routing_fields: Some(Box::new(RoutingFields {
-                    routing_key: "orders.paid".to_owned(),
-                    headers: [("region".to_owned(), "eu".to_owned())].into(),
-                    ..RoutingFields::default()
-                })),
-                ..NewMessage::default()
-            }],
-        }),
-    ];
-    let pause = |queue: &str, paused| Command::PauseQueue {
-        name: name(queue),
-        paused,
-    };
-    let single = SettingsPatch {
-        single_active_consumer: Some(true),
-        priority_ageing: Some(Millis(60_000)),
-        group_weights: Some([("order-2".to_owned(), 7)].into()),
-        ..SettingsPatch::default()
-    };
-    let first = vec![
-        declare("failed", Box::default()),
-        declare("jobs", Box::new(target)),
-        declare("pushed", Box::default()),
-        declare("single", Box::new(single)),
-        Command::AttachSession {
-            session,
-            node,
-            incarnation: Incarnation(1),
-        },
-        consume,
-        publish("pushed", 0, 0),
-        publish("jobs", 0, 0),
-        publish("jobs", 0, 0),
-        publish("jobs", 60_000, 0),
-        publish("jobs", 0, 600_000),
-        consume_alone(1),
-        consume_alone(2),
-        pause("single", true),
-        grouped("single", "order-1"),
-        grouped("single", "order-1"),
-        grouped("single", "order-2"),
-    ];
-    let then = vec![
-        lease("jobs", 0),
-        lease("jobs", 0),
-        settled(
-            2,
-            0,
-            Verdict::DeadLetter {
-                reason: "no".to_owned(),
-            },
-        ),
-        settled(
-            3,
-            1,
-            Verdict::Nack {
-                delay: Some(Millis(5_000)),
-                reason: "later".to_owned(),
-            },
-        ),
-        lease("failed", 0),
-        lease("failed", 30_000),
-        Command::NodeUp {
-            node: NodeId(2),
-            incarnation: Incarnation(9),
-        },
-        Command::PurgeQueue {
-            name: name("missing"),
-            states: PurgeStates::WAITING,
-        },
-        pause("single", false),
-        pause("pushed", true),
-    ];
-    let request = |(command, n): (Command, u64)| Request {
-        id: Some(RequestId {
-            client: ClientId(7 + n % 2),
-            sequence: n / 2 + 1,
-            oldest_unanswered: 1,
-        }),
-        command,
-    };
-    let contents = vec![Bytes::from_static(b"content"); 9];
-    let first: Vec<Request> = first
-        .into_iter()
-        .chain(routed)
-        .map(|command| Request { id: None, command })
-        .collect();
-    let then: Vec<Request> = then.into_iter().zip(0..).map(request).collect();
-    let redrive = Request {
-        id: None,
-        command: Command::Operate {
-            queue: name("again"),
-            messages: vec![Selector::DedupId("order-1".to_owned())],
-            operation: Operation::Redrive {
-                to: None,
-                continues: None,
-            },
-        },
-    };
-    vec![
-        batch::encode(V1, Timestamp(1_700_000_000_000), &first, &contents),
-        batch::encode(V1, Timestamp(1_700_000_000_050), &then, &[]),
-        batch::encode(V1, Timestamp(1_700_000_000_100), &remembered(), &contents[..1]),
-        batch::encode(V1, Timestamp(1_700_000_000_200), &[redrive], &[]),
-    ]
-}
-
-/// A message with a short TTL, whose dedup id is in the windows of its exchange and its queue.
-fn remembered() -> Vec<Request> {
-    let queue = QueueName::new("again").unwrap();
-    let exchange = ExchangeName::new("once").unwrap();
-    let routing_fields = RoutingFields {
-        dedup_id: "order-1".to_owned(),
-        ..RoutingFields::default()
-    };
-    let commands = [
-        Command::DeclareQueue {
-            name: queue.clone(),
-            settings: Box::new(SettingsPatch {
-                message_ttl: Some(Millis(10)),
-                dead_letter_queue: Some(Some(queue.clone())),
-                ..SettingsPatch::default()
-            }),
-        },
-        Command::DeclareExchange {
-            name: exchange.clone(),
-            kind: ExchangeKind::Fanout,
-            settings: ExchangeSettingsPatch {
-                dedup_window: Some(Millis(60_000)),
-                ..ExchangeSettingsPatch::default()
-            },
-        },
-        Command::Bind(Binding {
-            source: exchange.clone(),
-            destination: Destination::Queue(queue),
-            routing_key: String::new(),
-            headers: None,
-        }),
-        Command::Publish(Publish {
-            target: Target::Exchange {
-                name: exchange,
-                mandatory: true,
-            },
-            messages: vec![NewMessage {
-                routing_fields: Some(routing_fields.into()),
-                ..NewMessage::default()
-            }],
-        }),
-    ];
-    commands.map(|command| Request { id: None, command }).into()
-}
-
-fn write(broker: &StateMachine) -> Bytes {
-    let mut bytes = Vec::new();
-    let mut sink = |piece: &[u8]| {
-        bytes.extend_from_slice(piece);
-        Ok::<_, std::convert::Infallible>(())
-    };
-    broker.snapshot().write(&mut sink).unwrap();
-    bytes.into()
 }
 
 /// The kept sample of that name. `UPDATE_GOLDENFILES=1` writes a missing one, unless its version is released.
 pub(crate) fn kept(name: &str, fresh: &[u8]) -> Bytes {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/samples")
-        .join(name);
+    let path = path_of(name);
     let version = name
         .split(['-', '.'])
         .find_map(|part| part.strip_prefix('v')?.parse().ok());
@@ -2137,13 +1864,27 @@ pub(crate) fn kept(name: &str, fresh: &[u8]) -> Bytes {
     if !is_released && !path.exists() && std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(&path, fresh).unwrap();
     }
-    std::fs::read(&path).expect(name).into()
+    read_sample(name)
+}
+
+pub(crate) fn read_sample(name: &str) -> Bytes {
+    std::fs::read(path_of(name)).expect(name).into()
+}
+
+pub(crate) fn path_of(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/samples")
+        .join(name)
+}
+
+/// A batch of version 1 or of today.
+fn any_sample() -> impl Strategy<Value = Bytes> {
+    prop::sample::select(vec![read_sample("batch-v1.bin"), sample()])
 }
 
 proptest! {
     #[test]
-    fn a_batch_that_is_cut_short_is_refused(end in any::<prop::sample::Index>()) {
-        let encoded = sample();
+    fn a_batch_that_is_cut_short_is_refused(encoded in any_sample(), end in any::<prop::sample::Index>()) {
         let cut = encoded.slice(..end.index(encoded.len()));
         prop_assert!(Batch::decode(cut).is_err());
     }
@@ -2151,8 +1892,8 @@ proptest! {
     /// A flipped bit may give another batch (its checksum is storage's), never
     /// a panic, and never a content from outside.
     #[test]
-    fn a_flipped_bit_brings_nothing_down(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
-        let mut bytes = sample().to_vec();
+    fn a_flipped_bit_brings_nothing_down(encoded in any_sample(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+        let mut bytes = encoded.to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= 1 << bit;
         let bytes = Bytes::from(bytes);
@@ -2166,10 +1907,14 @@ proptest! {
     }
 
     #[test]
-    fn noise_is_refused(version in 1..=MachineVersion::NEWEST.0, noise in prop::collection::vec(any::<u8>(), 1..200)) {
+    fn noise_is_refused(
+        version in 1..=MachineVersion::NEWEST.0,
+        encoded in any_sample(),
+        noise in prop::collection::vec(any::<u8>(), 1..200),
+    ) {
         let after_version = Bytes::from([&[version][..], &noise].concat());
         prop_assert!(batch::content(&after_version, 0).is_err());
         prop_assert!(Batch::decode(after_version).is_err());
-        prop_assert!(Batch::decode([&sample()[..], &noise].concat().into()).is_err());
+        prop_assert!(Batch::decode([&encoded[..], &noise].concat().into()).is_err());
     }
 }

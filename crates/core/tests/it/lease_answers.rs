@@ -6,13 +6,13 @@ use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ClientId, Millis, NodeId, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::Reply;
-use quorate_core::{Applied, MachineVersion, Meta, StateMachine, invariants};
+use quorate_core::{Applied, Meta, StateMachine, invariants};
 
 const KIB: u32 = 1 << 10;
 
 #[test]
 fn an_answer_ends_before_it_passes_4_mib_and_a_larger_message_comes_alone() {
-    let mut broker = with_queue(MachineVersion::NEWEST);
+    let mut broker = with_queue();
     publish(
         &mut broker,
         &[[64 * KIB; 70].as_slice(), &[5_000 * KIB, 1]].concat(),
@@ -22,14 +22,14 @@ fn an_answer_ends_before_it_passes_4_mib_and_a_larger_message_comes_alone() {
 
 #[test]
 fn small_messages_are_limited_by_their_count_only() {
-    let mut broker = with_queue(MachineVersion::NEWEST);
+    let mut broker = with_queue();
     publish(&mut broker, &[KIB; 1_200]);
     assert_eq!(lease(&mut broker), 1_000);
 }
 
 #[test]
 fn a_lease_that_waits_has_the_same_limit() {
-    let mut broker = with_queue(MachineVersion::NEWEST);
+    let mut broker = with_queue();
     let id = RequestId {
         client: ClientId(1),
         sequence: 1,
@@ -41,19 +41,12 @@ fn a_lease_that_waits_has_the_same_limit() {
     assert_eq!(lease(&mut broker), 7);
 }
 
-#[test]
-fn version_1_has_no_such_limit() {
-    let mut broker = with_queue(MachineVersion::V1);
-    publish(&mut broker, &[64 * KIB; 70]);
-    assert_eq!(lease(&mut broker), 70);
-}
-
 fn queue() -> QueueName {
     QueueName::new("jobs").unwrap()
 }
 
-fn with_queue(version: MachineVersion) -> StateMachine {
-    let mut broker = StateMachine::at(version);
+fn with_queue() -> StateMachine {
+    let mut broker = StateMachine::new();
     let (name, settings) = (queue(), SettingsPatch::default());
     apply(
         &mut broker,

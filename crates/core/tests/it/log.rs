@@ -67,7 +67,7 @@ impl Log {
             &[Request { id: None, command }],
             &lengths,
         );
-        self.broker = support::restored(&self.broker);
+        support::go_on_from_snapshot(&mut self.broker);
         let keys = (0..).map(|number| MessageId { index, number });
         self.contents.extend(keys.zip(contents.iter().cloned()));
         for effect in &applied.effects {

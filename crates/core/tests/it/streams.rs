@@ -115,7 +115,7 @@ impl Log {
     pub(crate) fn recover(&mut self, at: u64) -> Applied {
         let index = index_after(self.broker.index(), Timestamp(at));
         self.broker.skip_fences(index);
-        self.broker = support::restored(&self.broker);
+        support::go_on_from_snapshot(&mut self.broker);
         self.apply_at(index + 1, Command::ChangeShard(ShardChange::Recovered), &[])
     }
 
@@ -335,7 +335,7 @@ fn a_history_in_a_shared_policy_leaves_streams_their_retention() {
 
 #[test]
 fn a_policy_raises_the_retention_of_a_stream_once_the_version_is_6() {
-    let mut log = Log::at(MachineVersion::V5);
+    let mut log = Log::at(MachineVersion(5));
     log.declare("events", stream(patch!(bytes_max: 500, max_age: Millis(1_000))));
     log.set(policy("all", "", patch!(bytes_max: 900, max_age: Millis(9_000))));
     let retention = |log: &Log| (log.settings("events").bytes_max, log.settings("events").max_age.0);
@@ -473,24 +473,15 @@ fn a_redrive_is_not_undone_into_a_stream_that_has_taken_the_name_of_its_queue() 
 }
 
 #[test]
-fn a_queue_stores_its_type_from_version_5_on() {
-    for (version, stored) in [
-        (MachineVersion::V4, None),
-        (MachineVersion::V5, Some(QueueType::Quorum)),
-    ] {
-        let mut log = Log::at(version);
-        log.declare("jobs", patch!());
-        let settings = log.settings("jobs");
-        assert_eq!(
-            (settings.queue_type, settings.type_of_queue()),
-            (stored, QueueType::Quorum)
-        );
-    }
+fn a_queue_stores_its_type() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    assert_eq!(log.settings("jobs").queue_type, Some(QueueType::Quorum));
 }
 
 #[test]
-fn a_classic_queue_that_is_declared_as_a_quorum_queue_becomes_one_in_every_version() {
-    for version in [MachineVersion::V4, MachineVersion::V5] {
+fn a_classic_queue_that_is_declared_as_a_quorum_queue_becomes_one_also_without_a_stored_type() {
+    for version in [MachineVersion(4), MachineVersion::NEWEST] {
         let mut log = Log::at(version);
         let classic = SettingsPatch {
             dead_letter_history: Some(true),

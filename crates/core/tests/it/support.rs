@@ -1,10 +1,11 @@
 //! Applies one command at a time, through snapshots, and sizes the property tests.
 
 use proptest::test_runner::{Config, contextualize_config};
+use quorate_core::batch::{self, Batch};
 use quorate_core::command::{Command, Request};
 use quorate_core::effect::{Effect, Leased};
 use quorate_core::ids::Timestamp;
-use quorate_core::{Applied, Meta, StateMachine};
+use quorate_core::{Applied, MachineVersion, Meta, StateMachine, invariants};
 
 /// Runs few cases, unless `PROPTEST_CASES` asks for more, as the long tier does.
 pub(crate) fn few_cases() -> Config {
@@ -24,12 +25,53 @@ pub(crate) fn apply(broker: &mut StateMachine, now: u64, command: Command) -> Ap
 /// Goes on from a snapshot after the command, which also checks the invariants.
 pub(crate) fn apply_and_restore(broker: &mut StateMachine, now: u64, command: Command) -> Applied {
     let applied = apply(broker, now, command);
-    *broker = restored(broker);
+    go_on_from_snapshot(broker);
     applied
 }
 
+/// Replaces the broker by its snapshot, which also checks the invariants. Below the floor there is none, so it only checks them.
+pub(crate) fn go_on_from_snapshot(broker: &mut StateMachine) {
+    match broker.machine_version() >= MachineVersion::FLOOR {
+        true => *broker = restored(broker),
+        false => assert_eq!(invariants::check(broker), []),
+    }
+}
+
+/// Applies the first entry of a leader that finds its group below the floor.
+pub(crate) fn upgrade_to_floor(broker: &mut StateMachine) -> Applied {
+    let commands = [
+        Command::BeginLeadership,
+        Command::Upgrade {
+            to: MachineVersion::FLOOR,
+        },
+    ];
+    let requests = commands.map(|command| Request { id: None, command });
+    let entry = batch::encode(broker.machine_version(), broker.now(), &requests, &[]);
+    broker.apply_batch(broker.index() + 1, &Batch::decode(entry).unwrap())
+}
+
+/// Checks that a snapshot of an earlier release has the state that its log gives. They are compared after the upgrade, which lets both be written.
+pub(crate) fn check_old_snapshot(name: &str, snapshot: &[u8], mut replayed: StateMachine) {
+    let mut restored = restore(snapshot);
+    assert_eq!(restored.machine_version(), replayed.machine_version(), "{name}");
+    assert_eq!(restored.state_hash(), replayed.state_hash(), "{name}");
+    assert_eq!(
+        upgrade_to_floor(&mut restored),
+        upgrade_to_floor(&mut replayed),
+        "{name}"
+    );
+    assert!(
+        image(&restored) == image(&replayed),
+        "{name} has another state than its log"
+    );
+}
+
 pub(crate) fn restored(broker: &StateMachine) -> StateMachine {
-    StateMachine::restore([Ok::<_, std::io::Error>(image(broker))].into_iter()).unwrap()
+    restore(&image(broker))
+}
+
+pub(crate) fn restore(image: &[u8]) -> StateMachine {
+    StateMachine::restore([Ok::<_, std::io::Error>(image)].into_iter()).unwrap()
 }
 
 pub(crate) fn image(broker: &StateMachine) -> Vec<u8> {

@@ -10,12 +10,12 @@ use quorate_core::ids::{ConsumerId, Millis, NodeId, VhostName};
 use quorate_core::limits::{
     ASSIGNED_PER_ENTRY_MAX, ASSIGNED_PER_QUEUE_MIN, CREDIT_MAX, DUE_PER_ENTRY_MAX, EXCESS_DROPPED_MAX,
     LEASE_COUNT_MAX, PATTERN_STEPS_MAX, POLICY_STATES_MAX, PUBLISH_MESSAGES_MAX, RETURNED_PER_ENTRY_MAX,
-    SETTLEMENTS_MAX, SPAN_MAX,
+    SETTLEMENTS_MAX, SPAN_MAX, UNLIMITED_CREDIT,
 };
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::PolicyKind;
-use quorate_core::{Applied, MachineVersion, StateMachine, invariants};
+use quorate_core::{Applied, StateMachine, invariants};
 
 use crate::log::{Log, SESSION, attach, patch, queue, subscribe};
 use crate::queue_rules::policies::policy;
@@ -51,8 +51,8 @@ fn publish(name: &str, message: NewMessage, count: usize) -> Command {
 }
 
 /// The queue `jobs` is paused, and has more messages and more credit than one entry may use.
-fn deep_queue(version: MachineVersion) -> Log {
-    let mut log = Log::at(version);
+fn deep_queue() -> Log {
+    let mut log = Log::new();
     log.declare("jobs", patch!(overflow: Overflow::DropHead));
     log.declare("other", patch!());
     log.run(subscribe(ConsumerId(9), "other", 1, false));
@@ -70,35 +70,31 @@ fn deep_queue(version: MachineVersion) -> Log {
 }
 
 #[test]
-fn a_subscriber_may_hold_more_than_the_largest_prefetch_from_version_5_on() {
-    for (version, leased) in [
-        (MachineVersion::V4, CREDIT_MAX),
-        (MachineVersion::V5, CREDIT_MAX + 1),
-    ] {
-        let (mut log, (session, consumer)) = (deep_queue(version), (SESSION, ConsumerId(2)));
-        apply(&mut log, Command::CancelConsumer { session, consumer });
-        let (consumer, credit) = (ConsumerId(1), CREDIT_MAX + 1);
-        apply(
-            &mut log,
-            Command::SetCredit {
-                session,
-                consumer,
-                credit,
-            },
-        );
-        apply(&mut log, pause(false));
-        assert_eq!(log.counts("jobs").leased, u64::from(leased));
-    }
+fn a_subscriber_may_hold_more_than_the_largest_prefetch() {
+    let mut log = deep_queue();
+    let (session, consumer) = (SESSION, ConsumerId(2));
+    apply(&mut log, Command::CancelConsumer { session, consumer });
+    let (consumer, credit) = (ConsumerId(1), CREDIT_MAX + 1);
+    apply(
+        &mut log,
+        Command::SetCredit {
+            session,
+            consumer,
+            credit,
+        },
+    );
+    apply(&mut log, pause(false));
+    assert_eq!(log.counts("jobs").leased, u64::from(credit));
 }
 
 #[test]
 fn a_queue_that_continues_in_the_next_entry_is_not_reported_as_empty() {
-    let mut log = deep_queue(MachineVersion::V6);
+    let mut log = deep_queue();
     for id in 1..=2 {
         apply(&mut log, crate::log::link_credit(ConsumerId(id), 0, 0));
     }
     apply(&mut log, pause(false));
-    let credit = crate::log::link_credit(ConsumerId(1), 0, log.broker.machine_version().credit_max());
+    let credit = crate::log::link_credit(ConsumerId(1), 0, UNLIMITED_CREDIT);
     let reply = Reply::LinkCredit {
         unreported: ASSIGNED_PER_ENTRY_MAX as u32,
         is_empty: false,
@@ -109,11 +105,7 @@ fn a_queue_that_continues_in_the_next_entry_is_not_reported_as_empty() {
 #[test]
 fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restore() {
     for command in [pause(false), update(patch!(ready_max: Some(0)))] {
-        let mut released = deep_queue(MachineVersion::V3);
-        apply(&mut released, command.clone());
-        assert_eq!(released.counts("jobs").ready, 0);
-
-        let mut log = deep_queue(MachineVersion::V4);
+        let mut log = deep_queue();
         assert_eq!(apply(&mut log, command).events.len(), ASSIGNED_PER_ENTRY_MAX);
         assert_eq!(log.broker.next_deadline(), Some(log.broker.now()));
         let image = support::image(&log.broker);
@@ -122,14 +114,14 @@ fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restor
         apply(&mut log, next.clone());
         support::apply(&mut restored, log.now, next);
         assert_eq!(restored.state_hash(), log.broker.state_hash());
-        assert_eq!(log.counts("jobs"), released.counts("jobs"));
+        assert_eq!(log.counts("jobs").ready, 0);
         assert_eq!(log.counts("other").leased, 1);
     }
 }
 
 #[test]
 fn the_leases_of_an_ended_session_return_over_several_entries_and_it_cannot_be_resumed() {
-    let mut log = deep_queue(MachineVersion::V4);
+    let mut log = deep_queue();
     apply(&mut log, pause(false));
     apply(&mut log, Command::Tick);
     let leased = log.counts("jobs").leased;
@@ -143,7 +135,7 @@ fn the_leases_of_an_ended_session_return_over_several_entries_and_it_cannot_be_r
 
 #[test]
 fn only_an_update_that_changes_the_order_is_charged_for_the_messages() {
-    let log = deep_queue(MachineVersion::V4);
+    let log = deep_queue();
     assert_eq!(
         log.broker
             .definition_steps(&update(patch!(deliveries_max: 3)), |_| 9),
@@ -178,8 +170,7 @@ fn a_refused_pattern_is_told_what_to_change() {
 fn extreme_commands_cause_a_bounded_number_of_events() {
     for seed in 0..4 {
         eprintln!("seed {seed}; rerun with: cargo test work::extreme_commands");
-        let (mut log, mut random, mut held) =
-            (deep_queue(MachineVersion::NEWEST), Random::new(seed), Vec::new());
+        let (mut log, mut random, mut held) = (deep_queue(), Random::new(seed), Vec::new());
         for _ in 0..60 {
             log.now += random.pick(&[0, 0, 0, 1, 100, 60_000]);
             let applied = apply(&mut log, random.command(&mut held));
@@ -222,7 +213,7 @@ fn a_pattern_that_loops_without_backtracking_is_replayed_and_does_not_match() {
         ("^(?:(?=(?:(?=(?:(?=(?:(?=(?:(?=.).)*).)*).)*).)*).)*", false),
     ] {
         assert_eq!(Pattern::new(pattern).is_err(), is_refused, "{pattern}");
-        let mut log = Log::at(MachineVersion::V3);
+        let mut log = Log::new();
         log.set(policy("cap", pattern, patch!(length_max: 5)));
         log.declare(&name, patch!());
         assert_eq!(log.settings(&name).length_max, 0, "{pattern}");
@@ -268,31 +259,27 @@ fn a_pattern_on_which_the_library_panics_does_not_match() {
 #[test]
 fn the_policies_of_a_kind_share_their_steps_and_a_sweep_counts_them() {
     let names = ["a", "b"].map(|end| "a".repeat(254) + end);
-    for (version, length_max) in [(MachineVersion::V3, 5), (MachineVersion::V4, 0)] {
-        let mut log = Log::at(version);
-        names.iter().for_each(|name| log.declare(name, patch!()));
-        // Each of its reads is charged with the automaton, which never runs.
-        let costly = policy("costly", "^((?=a)){9999}x(?:a?){500}", patch!(length_max: 1));
-        log.set(costly);
-        assert_eq!(
-            log.broker.next_deadline().is_some(),
-            version == MachineVersion::V4
-        );
-        log.set(policy("plain", "^a", patch!(length_max: 5)));
-        let mut operator = policy("plain", "^a", patch!(bytes_max: 7));
-        operator.id.kind = PolicyKind::Operator;
-        log.set(operator);
 
-        let name = "a".repeat(250);
-        let declare = Command::DeclareQueue {
-            name: queue(&name),
-            settings: Box::new(patch!()),
-        };
-        assert!(log.broker.work(&declare, usize::MAX) > 100_000);
-        log.run(declare);
-        let settings = log.settings(&name);
-        assert_eq!((settings.length_max, settings.bytes_max), (length_max, 7));
-    }
+    let mut log = Log::new();
+    names.iter().for_each(|name| log.declare(name, patch!()));
+    // Each of its reads is charged with the automaton, which never runs.
+    let costly = policy("costly", "^((?=a)){9999}x(?:a?){500}", patch!(length_max: 1));
+    log.set(costly);
+    assert!(log.broker.next_deadline().is_some());
+    log.set(policy("plain", "^a", patch!(length_max: 5)));
+    let mut operator = policy("plain", "^a", patch!(bytes_max: 7));
+    operator.id.kind = PolicyKind::Operator;
+    log.set(operator);
+
+    let name = "a".repeat(250);
+    let declare = Command::DeclareQueue {
+        name: queue(&name),
+        settings: Box::new(patch!()),
+    };
+    assert!(log.broker.work(&declare, usize::MAX) > 100_000);
+    log.run(declare);
+    let settings = log.settings(&name);
+    assert_eq!((settings.length_max, settings.bytes_max), (0, 7));
 }
 
 #[test]

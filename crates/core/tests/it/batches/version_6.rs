@@ -3,10 +3,10 @@
 use quorate_core::batch;
 use quorate_core::command::{
     Command, DEDUP_CANCEL_HEADER, DedupMode, Destination, ExchangeKind, ExchangeSettingsPatch,
-    LocatedLetters, NewMessage, Publish, SettingsPatch, Settlement, StoredFields, Target, Verdict,
+    LocatedLetters, NewMessage, Publish, SettingsPatch, StoredFields, Target, Verdict,
 };
 use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, ShardId};
-use quorate_core::limits::SETTLEMENTS_MAX;
+
 use quorate_core::outcome::{
     Duplicate, MessageState, Published, Rejection, RemovalReason, Replacement, Reply,
 };
@@ -76,7 +76,7 @@ fn replacements_and_cancels_stay_readable() {
     let counts = log.counts("jobs");
     assert_eq!((counts.ready, counts.leased, counts.replaced), (2, 1, 2));
     assert_eq!(log.counts("amq.delayed.later").delayed, 1);
-    check_kept_snapshot("snapshot-v6-replace.bin", &log.broker, V6);
+    check_kept_snapshot("snapshot-v6-replace.bin", log.broker, V6);
 }
 
 /// The state has a name with an active reader, and one that was only reset.
@@ -114,7 +114,7 @@ fn stored_offsets_stay_readable() {
         Vec::from_iter(readers.map(|(name, reader)| (name, reader.offset, reader.session))),
         [("billing", 2, Some(SESSION)), ("search", 3, None)]
     );
-    check_kept_snapshot("snapshot-v6-readers.bin", &log.broker, V6);
+    check_kept_snapshot("snapshot-v6-readers.bin", log.broker, V6);
 }
 
 /// The state has a replayed dead letter, a subscriber that pauses on expiry, and an exchange of the new kind.
@@ -184,19 +184,7 @@ fn the_remaining_commands_and_frames_stay_readable() {
     }
     log.now += 2_000;
     assert_eq!(log.run(Command::Tick), [], "the subscriber is paused");
-    check_kept_snapshot("snapshot-v6-more.bin", &log.broker, V6);
-
-    // A large transaction has the shape of a small one, so it needs no sample.
-    let settlements = vec![Settlement::release(held[0].token); SETTLEMENTS_MAX + 1];
-    let publishes = Vec::new();
-    assert_eq!(
-        Command::Transact {
-            settlements,
-            publishes
-        }
-        .machine_version(),
-        V6
-    );
+    check_kept_snapshot("snapshot-v6-more.bin", log.broker, V6);
 }
 
 #[test]

@@ -58,7 +58,7 @@ fn the_owners_of_readers_stay_readable() {
     );
     let written = batch::encode_outcomes(&outcomes);
     assert_eq!(kept("outcomes-v7-readers.bin", &written), written);
-    check_kept_snapshot("snapshot-v7-readers.bin", &log.broker, V7);
+    check_kept_snapshot("snapshot-v7-readers.bin", log.broker, V7);
 }
 
 /// A node that has not seen the upgrade yet still proposes that command.

@@ -837,18 +837,12 @@ fn a_queue_that_has_held_a_message_does_not_follow() {
 
 #[test]
 fn no_declare_and_no_policy_strands_dead_letters() {
-    for (version, placement) in [(MachineVersion::V3, Some(ONE)), (MachineVersion::V4, None)] {
-        let mut root = Log::root_at(version);
-        root.declare("retry", patch!(dead_letter_queue: Some(queue("jobs"))));
-        root.run(set_default("one"));
-        root.declare("jobs", patch!());
-        assert_eq!(
-            root.broker
-                .placement_of_queue(&queue("jobs"))
-                .map(|it| it.shards[0]),
-            placement
-        );
-    }
+    let mut root = Log::root();
+    root.declare("retry", patch!(dead_letter_queue: Some(queue("jobs"))));
+    root.run(set_default("one"));
+    root.declare("jobs", patch!());
+    assert!(root.broker.placement_of_queue(&queue("jobs")).is_none());
+
     let mut root = Log::root();
     root.declare("retry", patch!(dead_letter_queue: Some(queue("jobs"))));
     root.assert_refused(

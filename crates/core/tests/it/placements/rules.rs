@@ -200,10 +200,8 @@ fn what_partitions_cannot_share_is_refused() {
         patch!(rate_limit: rate_limit, rate_burst: 2),
         patch!(rate_limit: rate_limit),
     ];
-    let lengths = [patch!(length_max: 2), patch!(ready_max: Some(2))];
-    let version_3 = always.iter().chain(&lengths).map(|it| (MachineVersion::V3, it));
-    for (version, settings) in version_3.chain(always.iter().map(|it| (MachineVersion::NEWEST, it))) {
-        let mut root = Log::root_at(version);
+    for settings in always {
+        let mut root = Log::root();
         root.declare("whole", placed("one", settings.clone()));
         root.assert_crosses(declare("split", placed("three", settings.clone())));
         root.declare("split", placed("three", patch!()));
@@ -284,7 +282,7 @@ fn the_root_never_holds_a_message_of_a_placed_queue() {
         patch!(ready_max: Some(0), overflow: Overflow::DropHead),
         patch!(ready_max: Some(0), dead_letter_overflow: true, dead_letter_exchange: Some(exchange("x"))),
     ] {
-        let mut root = Log::root_at(MachineVersion::V3);
+        let mut root = Log::root_at(MachineVersion(3));
         root.run(default_exchange());
         root.declare("full", patch!(ready_max: Some(0)));
         // Their target is declared later, so version 3 accepts these links.

@@ -51,14 +51,13 @@ fn publish() -> Command {
 }
 
 #[test]
-fn in_version_3_the_shares_of_a_limit_add_up_to_it() {
+fn partitions_divide_the_limits_on_deliveries_and_each_has_the_whole_of_those_on_length() {
     let rate = |text| Rate::parse(text).unwrap();
     let limits = patch!(length_max: 10, bytes_max: 1_001, ready_max: Some(0), leased_max: 3, rate_limit: rate("10/s"), rate_burst: 4);
-    let mut root = Log::root_at(MachineVersion::V3);
+    let mut root = Log::root();
     root.declare("q", placed("three", limits));
     let shares = THREE.map(|id| {
-        let mut shard = Log::at(MachineVersion::V3);
-        shard.follow(&root, id);
+        let shard = root.shard(id);
         let it = shard.broker.settings(&queue("q")).unwrap().clone();
         assert_eq!(
             (it.ready_max, it.ready_bytes_max, it.rate_limit),
@@ -66,7 +65,7 @@ fn in_version_3_the_shares_of_a_limit_add_up_to_it() {
         );
         (it.length_max, it.bytes_max, it.leased_max, it.rate_burst)
     });
-    assert_eq!(shares, [(4, 334, 1, 2), (3, 334, 1, 1), (3, 333, 1, 1)]);
+    assert_eq!(shares, [(10, 1_001, 1, 2), (10, 1_001, 1, 1), (10, 1_001, 1, 1)]);
 }
 
 #[test]
@@ -123,10 +122,11 @@ fn only_the_root_ends_the_life_of_a_queue() {
 #[test]
 fn a_dead_letter_for_another_placement_is_kept() {
     // Only version 3 accepts such a link.
-    let mut root = Log::root_at(MachineVersion::V3);
+    let mut root = Log::root_at(MachineVersion(3));
     let settings = patch!(dead_letter_queue: Some(queue("dead")), discard_dead_letters: true);
     root.declare("q", placed("one", settings));
     root.declare("dead", patch!());
+    crate::support::upgrade_to_floor(&mut root.broker);
     let mut shard = root.shard(ONE);
     shard.run(publish());
     let leased = shard.get("q").unwrap();

@@ -54,14 +54,14 @@ fn positions(leases: &[Leased]) -> Vec<u64> {
 
 #[test]
 fn a_queue_without_an_attempt_limit_never_isolates() {
-    let mut log = Log::after_two_crashes(MachineVersion::V3, 0, 3);
+    let mut log = Log::after_two_crashes(MachineVersion::NEWEST, 0, 3);
     log.publish("jobs", &[0; 2]);
     assert_eq!(positions(&log.start_worker()), [0, 1, 2, 3, 4]);
 }
 
 #[test]
 fn a_consumer_that_survives_its_suspect_gets_its_full_prefetch_and_explain_says_when() {
-    let mut log = Log::after_two_crashes(MachineVersion::V3, 5, 3);
+    let mut log = Log::after_two_crashes(MachineVersion::NEWEST, 5, 3);
     log.publish("jobs", &[0; 2]);
     assert_eq!(positions(&log.start_worker()), [0]);
     let until = Some(Timestamp(log.now + ISOLATION.0));
@@ -76,7 +76,7 @@ fn a_consumer_that_survives_its_suspect_gets_its_full_prefetch_and_explain_says_
 /// Otherwise a poison message behind them would come with neighbours, and one of those would be blamed.
 #[test]
 fn a_consumer_that_acks_each_suspect_within_its_trial_gets_them_one_at_a_time() {
-    let mut log = Log::after_two_crashes(MachineVersion::V3, 5, 6);
+    let mut log = Log::after_two_crashes(MachineVersion::NEWEST, 5, 6);
     let mut held = log.start_worker();
     for position in 0..6 {
         assert_eq!(positions(&held), [position]);
@@ -88,7 +88,7 @@ fn a_consumer_that_acks_each_suspect_within_its_trial_gets_them_one_at_a_time() 
 
 #[test]
 fn other_messages_pass_a_suspect_that_waits_and_it_does_not_wait_for_long() {
-    let mut log = Log::after_two_crashes(MachineVersion::V3, 5, 2);
+    let mut log = Log::after_two_crashes(MachineVersion::NEWEST, 5, 2);
     assert_eq!(positions(&log.start_worker()), [0]);
     // The second worker's first message is an ordinary one.
     log.publish("jobs", &[0; 3]);
@@ -108,12 +108,12 @@ fn other_messages_pass_a_suspect_that_waits_and_it_does_not_wait_for_long() {
 #[test]
 fn an_upgrade_frees_a_queue_that_version_2_has_stopped() {
     for attempts in [0, 5] {
-        let mut log = Log::after_two_crashes(MachineVersion::V2, attempts, 2);
+        let mut log = Log::after_two_crashes(MachineVersion(2), attempts, 2);
         log.publish("jobs", &[0]);
         assert_eq!(positions(&log.start_worker()), [0]);
         assert_eq!(log.survive(), []);
         let mut delivered = log.run(Command::Upgrade {
-            to: MachineVersion::V3,
+            to: MachineVersion::FLOOR,
         });
         delivered.extend(log.survive());
         delivered.extend(log.survive());
@@ -190,7 +190,7 @@ fn a_poison_message_dies_alone_after_few_crashes_whatever_the_worker_holds() {
                 crashes_after,
             };
             let case = format!("{worker:?}, {attempts} attempts, poison at {poison}");
-            let mut log = Log::with_messages(MachineVersion::V3, attempts, 31);
+            let mut log = Log::with_messages(MachineVersion::NEWEST, attempts, 31);
             let mut crashes = 0;
             while worker.run(&mut log, poison) {
                 log.crash();
@@ -212,7 +212,7 @@ fn a_poison_message_dies_alone_after_few_crashes_whatever_the_worker_holds() {
 
 #[test]
 fn new_messages_pass_bisected_suspects_and_no_subset_waits_for_long() {
-    let mut log = Log::after_two_crashes(MachineVersion::V3, 3, 4);
+    let mut log = Log::after_two_crashes(MachineVersion::NEWEST, 3, 4);
     assert_eq!(log.start_worker().len() + log.survive().len(), 4);
     log.now += 3_600_000;
     log.crash();

@@ -152,15 +152,15 @@ fn delayed(key: &str, ms: u64) -> NewMessage {
 #[test]
 fn messages_from_before_the_exchange_or_the_upgrade_are_routed_by_their_keys_in_the_order_of_their_deaths() {
     for (version, first) in [
-        (MachineVersion::V4, patch!()),
-        (MachineVersion::V3, patch!()),
-        (MachineVersion::V3, to_out()),
+        (MachineVersion::NEWEST, patch!()),
+        (MachineVersion(3), patch!()),
+        (MachineVersion(3), to_out()),
     ] {
         let mut stored = Stored::new(version, ExchangeKind::Direct, &first);
         stored.log.run(Command::Bind(binding("out", "a", "paid")));
         let mut ids = stored.publish(&["paid", "paid", "other"], &[]);
         stored.log.run(Command::Upgrade {
-            to: MachineVersion::V4,
+            to: MachineVersion::NEWEST,
         });
         stored.log.update("work", to_out());
         ids.pop();
@@ -178,7 +178,7 @@ fn messages_from_before_the_exchange_or_the_upgrade_are_routed_by_their_keys_in_
 
 #[test]
 fn a_dead_letter_with_its_fields_waits_behind_one_without() {
-    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
+    let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Direct, &patch!());
     stored.log.run(Command::Bind(binding("out", "a", "key")));
     let old = stored.publish(&["key"], &[]);
     stored.log.update("work", to_out());
@@ -191,7 +191,7 @@ fn a_dead_letter_with_its_fields_waits_behind_one_without() {
 #[test]
 fn a_header_is_read_only_if_its_binding_came_after_the_message() {
     let (mut stored, long) = (
-        Stored::new(MachineVersion::V4, ExchangeKind::Headers, &to_out()),
+        Stored::new(MachineVersion::NEWEST, ExchangeKind::Headers, &to_out()),
         "x".repeat(9_000),
     );
     stored.log.run(by_header("a", "zone", "eu"));
@@ -216,7 +216,7 @@ fn a_queue_keeps_a_limited_number_of_different_keys() {
         message_ttl: Some(Millis(10)),
         ..to_out()
     };
-    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Topic, &work);
+    let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Topic, &work);
     stored.log.run(Command::Bind(binding("out", "a", "order.*")));
     let keys = Vec::from_iter((0..2 * DISTINCT_FIELDS_MAX + 7).map(|number| format!("order.{number}")));
     stored.publish(&Vec::from_iter(keys.iter().map(String::as_str)), &[]);
@@ -229,13 +229,13 @@ fn a_queue_keeps_a_limited_number_of_different_keys() {
 
 #[test]
 fn a_backlog_without_keys_is_read_once_and_kept_until_it_has_a_route() {
-    let mut stored = Stored::new(MachineVersion::V3, ExchangeKind::Direct, &patch!());
+    let mut stored = Stored::new(MachineVersion(3), ExchangeKind::Direct, &patch!());
     stored.publish(&["key"; 3], &[]);
     stored.log.update("work", to_out());
     stored.log.run(Command::Bind(binding("out", "b", "other")));
     stored.log.reject_all("work", false);
     stored.log.run(Command::Upgrade {
-        to: MachineVersion::V4,
+        to: MachineVersion::NEWEST,
     });
     for read in [3, 0, 0] {
         stored.log.pass(1_000);
@@ -267,7 +267,7 @@ fn waiting_dead_letters_outlive_their_queue_however_it_ends() {
         (patch!(idle_ttl: Millis(10)), cancel),
         (patch!(), delete),
     ] {
-        let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
+        let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Direct, &patch!());
         stored.log.declare("own", lifetime);
         stored
             .log
@@ -302,7 +302,7 @@ fn waiting_dead_letters_outlive_their_queue_however_it_ends() {
 
 #[test]
 fn a_dead_letter_that_cannot_be_decoded_stays_and_holds_up_no_other() {
-    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &patch!());
+    let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Direct, &patch!());
     stored.log.run(Command::Bind(binding("out", "a", "key")));
     let ids = stored.publish(&["key"; 2], &[]);
     stored.contents.remove(&ids[0]);
@@ -318,7 +318,7 @@ fn a_dead_letter_that_cannot_be_decoded_stays_and_holds_up_no_other() {
 fn a_backlog_with_more_keys_than_its_queue_keeps_is_read_again() {
     let (count, limited) = (3 * DISTINCT_FIELDS_MAX + 5, |max| patch!(length_max: max));
     let mut stored = Stored::new(
-        MachineVersion::V4,
+        MachineVersion::NEWEST,
         ExchangeKind::Topic,
         &patch!(message_ttl: Millis(10)),
     );
@@ -363,7 +363,7 @@ fn copy_limits() -> [(Command, Command); 4] {
 
 /// Queue `work` has 100 messages, and key `two` leads from its dead-letter exchange to these queues.
 fn fan_out(targets: [&str; 2]) -> Log {
-    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Direct, &to_out());
+    let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Direct, &to_out());
     for to in targets {
         stored.log.run(Command::Bind(binding("out", to, "two")));
     }
@@ -423,7 +423,7 @@ fn a_cycle_passes_a_limit_by_the_copies_of_one_dead_letter() {
 
 #[test]
 fn a_dead_letter_whose_route_takes_too_many_steps_waits() {
-    let mut stored = Stored::new(MachineVersion::V4, ExchangeKind::Topic, &to_out());
+    let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Topic, &to_out());
     stored.publish(&[&["w"; 128].join(".")], &[]);
     // Each of these patterns has about a hundred nodes of its own, and each node compares every word.
     let pattern = |number: u32| {
@@ -445,11 +445,11 @@ fn a_dead_letter_whose_route_takes_too_many_steps_waits() {
 
 #[test]
 fn a_delayed_message_is_routed_when_its_delay_ends() {
-    for version in [MachineVersion::V3, MachineVersion::V4] {
+    for version in [MachineVersion(3), MachineVersion::NEWEST] {
         let mut log = Log::at(version);
         log.declare_delaying();
         log.run(Command::Upgrade {
-            to: MachineVersion::V4,
+            to: MachineVersion::NEWEST,
         });
         let mortal = NewMessage {
             ttl: Millis(50),

@@ -1,5 +1,4 @@
-//! Vhosts, users, automatic deletion, shared credit and dead-letter history: the rules that AMQP uses. Those
-//! in this file are of machine version 2, and hold under version 3 too.
+//! Vhosts, users, automatic deletion, shared credit and dead-letter history: the rules that AMQP uses.
 
 mod annotations;
 mod figures;
@@ -22,7 +21,6 @@ mod wall_time;
 
 use std::assert_matches;
 
-use quorate_core::MachineVersion;
 use quorate_core::access::AccessChange;
 use quorate_core::command::{
     Command, ExchangeSettingsPatch, Overflow, Publish, SettingsPatch, Settlement, Target, Verdict,
@@ -104,31 +102,6 @@ fn guest_is_there_at_first_and_stays_deleted() {
         role: None,
     }));
     assert_eq!(log.outcome(change), Err(Rejection::UserNotFound(name)));
-}
-
-#[test]
-fn a_setting_that_version_1_cannot_encode_needs_version_2() {
-    let version = |settings| {
-        Command::DeclareQueue {
-            name: queue("jobs"),
-            settings,
-        }
-        .machine_version()
-    };
-    assert_eq!(
-        version(Box::new(SettingsPatch {
-            length_max: Some(1),
-            ..SettingsPatch::default()
-        })),
-        MachineVersion::V1
-    );
-    assert_eq!(
-        version(Box::new(SettingsPatch {
-            auto_delete: Some(false),
-            ..SettingsPatch::default()
-        })),
-        MachineVersion::V2
-    );
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! What the loss of a node, or of the whole cluster, does to sessions and to queues that are deleted automatically.
 
-use quorate_core::MachineVersion;
 use quorate_core::command::{Command, SettingsPatch};
 use quorate_core::ids::{ConsumerId, Incarnation, Millis, NodeId};
 use quorate_core::limits::SESSION_GRACE;
@@ -33,26 +32,24 @@ fn restarted() -> Command {
 
 #[test]
 fn the_idle_time_of_a_queue_starts_again_after_an_outage() {
-    for (version, queues) in [(MachineVersion::V2, 0), (MachineVersion::V3, 1)] {
-        let mut log = Log::at(version);
-        log.declare(
-            "idle",
-            SettingsPatch {
-                idle_ttl: Some(Millis(100)),
-                ..SettingsPatch::default()
-            },
-        );
-        log.now += 99;
-        log.run(Command::Tick);
-        log.now += 1_000;
-        log.run(Command::BeginLeadership);
-        log.now += 99;
-        log.run(Command::Tick);
-        assert_eq!(log.broker.totals().queues, queues, "version {version}");
-        log.now += 1;
-        log.run(Command::Tick);
-        assert_eq!(log.broker.totals().queues, 0);
-    }
+    let mut log = Log::new();
+    log.declare(
+        "idle",
+        SettingsPatch {
+            idle_ttl: Some(Millis(100)),
+            ..SettingsPatch::default()
+        },
+    );
+    log.now += 99;
+    log.run(Command::Tick);
+    log.now += 1_000;
+    log.run(Command::BeginLeadership);
+    log.now += 99;
+    log.run(Command::Tick);
+    assert_eq!(log.broker.totals().queues, 1);
+    log.now += 1;
+    log.run(Command::Tick);
+    assert_eq!(log.broker.totals().queues, 0);
 }
 
 #[test]
@@ -67,7 +64,7 @@ fn only_its_client_deletes_a_durable_auto_delete_queue() {
         (gone(1), 1),
         (restarted(), 1),
     ] {
-        let mut log = Log::at(MachineVersion::V3);
+        let mut log = Log::new();
         log.run(attach_connection());
         for (consumer, (name, transient)) in (1..).zip([("durable", false), ("transient", true)]) {
             log.declare(
@@ -98,7 +95,7 @@ fn a_session_that_cannot_be_resumed_ends_with_its_process() {
         (attach(), gone(1), false),
         (attach(), restarted(), false),
     ] {
-        let mut log = Log::at(MachineVersion::V3);
+        let mut log = Log::new();
         log.run(attach.clone());
         log.declare("jobs", SettingsPatch::default());
         log.publish("jobs", &[0]);

@@ -1,12 +1,12 @@
 //! Which policy applies, how it combines with declared settings, and how a change spreads.
 
-use quorate_core::command::{Command, ExchangeSettingsPatch, Overflow, Settings, SettingsPatch, Verdict};
+use quorate_core::command::{Command, ExchangeSettingsPatch, Overflow, Settings, SettingsPatch};
 use quorate_core::ids::{Millis, PolicyName, VhostName};
 use quorate_core::outcome::Reply;
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType, Source};
 
-use crate::log::{Log, binding, declare_exchange, exchange, patch, queue};
+use crate::log::{Log, declare_exchange, exchange, patch, queue};
 use crate::support;
 
 pub(crate) fn policy(name: &str, pattern: &str, queue: SettingsPatch) -> Policy {
@@ -154,38 +154,6 @@ fn an_exchange_is_redeclared_without_the_alternate_of_its_policy() {
             .alternate,
         Some(exchange("rest"))
     );
-}
-
-#[test]
-fn under_version_3_an_unroutable_dead_letter_from_before_the_policy_is_kept() {
-    let mut log = Log::at(quorate_core::MachineVersion::V3);
-    log.declare("jobs", SettingsPatch::amqp_defaults());
-    log.publish("jobs", &[0]);
-    log.set(policy("p", "", patch!(dead_letter_exchange: Some(exchange("x")))));
-    log.publish("jobs", &[0]);
-    let leases = [log.get("jobs").unwrap(), log.get("jobs").unwrap()];
-    log.settle(
-        &leases,
-        &Verdict::DeadLetter {
-            reason: String::new(),
-        },
-    );
-    assert_eq!((log.counts("jobs").dead, log.counts("jobs").dropped), (1, 1));
-}
-
-#[test]
-fn under_version_3_a_dead_letter_from_before_the_policy_is_dropped_in_a_cycle() {
-    let mut log = Log::at(quorate_core::MachineVersion::V3);
-    log.declare("jobs", SettingsPatch::amqp_defaults());
-    log.run(declare_exchange("x", ExchangeSettingsPatch::default()));
-    log.run(Command::Bind(binding("x", "jobs", "jobs")));
-    log.publish("jobs", &[0, 0, 0]);
-    log.set(policy(
-        "p",
-        "",
-        patch!(ready_max: Some(1), dead_letter_exchange: Some(exchange("x"))),
-    ));
-    assert_eq!((log.counts("jobs").dead, log.counts("jobs").dropped), (0, 2));
 }
 
 #[test]

@@ -10,10 +10,9 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, Timestamp, UserName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::quota::{Quota, QuotaOwner};
-use quorate_core::{Meta, StateMachine, invariants, limits};
+use quorate_core::{Meta, invariants, limits};
 
 use crate::log::{Log, SESSION, message};
-use crate::support;
 
 /// The state hashes of all seeds, combined, as the first release of machine version 2 computes them.
 const RELEASED_HASHES: u128 = 136_177_890_871_662_584_904_888_053_781_992_093_118;
@@ -24,7 +23,7 @@ fn quotas_refuse_exactly_what_machine_version_2_refuses() {
     for seed in 0..60 {
         eprintln!("seed {seed}");
         let mut random = Random(TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]));
-        let (mut broker, mut held) = (Log::at(quorate_core::MachineVersion::V3).broker, Vec::new());
+        let (mut broker, mut held) = (Log::at(quorate_core::MachineVersion(3)).broker, Vec::new());
         for entry in 0..200 {
             let commands = (0..random.pick(&[1, 4, 12])).map(|_| random.command(&mut held));
             let requests: Vec<_> = commands.map(|command| Request { id: None, command }).collect();
@@ -43,11 +42,6 @@ fn quotas_refuse_exactly_what_machine_version_2_refuses() {
                 }
             }
             assert_eq!(invariants::check(&broker), [], "{requests:?}");
-            if entry % 50 == 49 {
-                broker =
-                    StateMachine::restore([Ok::<_, std::io::Error>(support::image(&broker))].into_iter())
-                        .unwrap();
-            }
         }
         hashes ^= broker.state_hash();
     }

@@ -3,7 +3,6 @@
 use std::assert_matches;
 use std::collections::BTreeMap;
 
-use quorate_core::MachineVersion;
 use quorate_core::command::{
     Binding, Command, DEFAULT_EXCHANGE, DelayedRetry, DelayedReturns, Destination, ExchangeKind,
     ExchangeSettingsPatch, HeaderMatch, NewMessage, Publish, RoutingFields, SettingsPatch, Settlement,
@@ -15,10 +14,6 @@ use quorate_core::outcome::{Rejection, Reply};
 
 use crate::log::{Log, binding, declare_exchange, exchange, message, queue, subscribe};
 use crate::support;
-
-fn log() -> Log {
-    Log::at(MachineVersion::V3)
-}
 
 fn declare_kind(log: &mut Log, name: &str, kind: ExchangeKind, settings: ExchangeSettingsPatch) {
     log.run(Command::DeclareExchange {
@@ -70,7 +65,7 @@ fn dead_lettering_to(name: &str) -> SettingsPatch {
 
 #[test]
 fn dead_letters_are_routed_by_their_first_and_last_death() {
-    let mut log = log();
+    let mut log = Log::new();
     declare_kind(&mut log, "in", ExchangeKind::Fanout, Default::default());
     declare_kind(&mut log, "sorter", ExchangeKind::Headers, Default::default());
     log.declare("work", dead_lettering_to("sorter"));
@@ -110,7 +105,7 @@ fn dead_letters_are_routed_by_their_first_and_last_death() {
 
 #[test]
 fn a_repeated_death_has_the_exchange_of_its_last_arrival() {
-    let mut log = log();
+    let mut log = Log::new();
     for name in ["in", "retry"] {
         declare_kind(&mut log, name, ExchangeKind::Fanout, Default::default());
     }
@@ -132,7 +127,7 @@ fn a_repeated_death_has_the_exchange_of_its_last_arrival() {
 
 #[test]
 fn the_key_of_a_dedup_header_is_taken_only_while_its_message_is_in_the_queue() {
-    let mut log = log();
+    let mut log = Log::new();
     log.declare(
         "jobs",
         SettingsPatch {
@@ -160,7 +155,7 @@ fn the_key_of_a_dedup_header_is_taken_only_while_its_message_is_in_the_queue() {
 
 #[test]
 fn a_transaction_may_publish_the_key_of_the_message_that_it_removes() {
-    let mut log = log();
+    let mut log = Log::new();
     let settings = SettingsPatch {
         dedup_header: Some(Some("key".to_owned())),
         ..SettingsPatch::default()
@@ -181,7 +176,7 @@ fn a_transaction_may_publish_the_key_of_the_message_that_it_removes() {
 
 #[test]
 fn an_offer_to_a_missing_queue_is_counted_and_traced_as_unroutable() {
-    let mut log = log();
+    let mut log = Log::new();
     log.run(declare_exchange(DEFAULT_EXCHANGE, Default::default()));
     let offer = Command::Offer(Publish::to_queue(queue("missing"), vec![message("missing", 0)]));
     let applied = support::apply(&mut log.broker, log.now, offer);
@@ -205,7 +200,7 @@ fn an_offer_to_a_missing_queue_is_counted_and_traced_as_unroutable() {
 
 #[test]
 fn an_offer_reaches_the_queues_that_have_capacity_and_the_dead_letter_targets_of_full_ones() {
-    let mut log = log();
+    let mut log = Log::new();
     let full = |dead_letter_overflow, target| SettingsPatch {
         ready_max: Some(Some(0)),
         dead_letter_overflow: Some(dead_letter_overflow),
@@ -249,20 +244,14 @@ fn an_offer_reaches_the_queues_that_have_capacity_and_the_dead_letter_targets_of
 /// The order is that of a quorum queue of RabbitMQ 4.2.
 #[test]
 fn two_priorities_share_the_deliveries_and_a_queue_adopts_them_at_a_redeclare() {
-    let mut log = log();
+    let mut log = Log::new();
     let declared = |two_priorities| SettingsPatch {
         priority_max: Some(0),
         arguments: Some(BTreeMap::new()),
         two_priorities,
         ..SettingsPatch::default()
     };
-    let older = Command::DeclareQueue {
-        name: queue("mail"),
-        settings: Box::new(declared(Some(true))),
-    }
-    .under(MachineVersion::V2);
-    assert_eq!(older.machine_version(), MachineVersion::V2);
-    log.run(older);
+    log.declare("mail", declared(None));
     log.publish("mail", &[0, 4, 0, 5, 9, 5, 200, 5]);
     log.declare("mail", declared(Some(true)));
     log.declare("mail", declared(None));
@@ -279,7 +268,7 @@ fn two_priorities_share_the_deliveries_and_a_queue_adopts_them_at_a_redeclare() 
 
 #[test]
 fn a_delayed_retry_grows_linearly() {
-    let mut log = log();
+    let mut log = Log::new();
     let retry = DelayedRetry {
         of: DelayedReturns::Failed,
         min: Millis(100),
@@ -318,7 +307,7 @@ fn a_hash_exchange_gives_each_message_to_one_queue_by_its_key_or_its_header() {
         (ExchangeKind::ModulusHash, Default::default(), 3),
         (ExchangeKind::ConsistentHash, by_header, 1),
     ] {
-        let mut log = log();
+        let mut log = Log::new();
         declare_kind(&mut log, "spread", kind, settings);
         let redeclared = ExchangeSettingsPatch {
             hash_header: Some(Some("ignored".to_owned())),
@@ -362,8 +351,7 @@ fn a_random_exchange_spreads_equal_messages_and_does_not_stay_with_a_full_queue(
         kind: ExchangeKind::LocalRandom,
         settings: ExchangeSettingsPatch::default(),
     };
-    assert_eq!(declare.machine_version(), MachineVersion::V6);
-    let mut log = Log::at(MachineVersion::V6);
+    let mut log = Log::new();
     log.run(declare);
     for name in ["a", "b", "c"] {
         log.declare(name, SettingsPatch::default());
@@ -398,7 +386,7 @@ fn a_random_exchange_spreads_equal_messages_and_does_not_stay_with_a_full_queue(
 
 #[test]
 fn a_delete_can_ignore_leases_and_bindings_to_an_exchange() {
-    let mut log = log();
+    let mut log = Log::new();
     log.declare("jobs", SettingsPatch::default());
     log.publish("jobs", &[0, 0]);
     let delete = Command::DeleteQueueIgnoringLeases {
@@ -433,7 +421,7 @@ fn a_delete_can_ignore_leases_and_bindings_to_an_exchange() {
 
 #[test]
 fn a_get_works_beside_a_single_active_consumer_that_was_declared_with_arguments() {
-    let mut log = log();
+    let mut log = Log::new();
     let arguments = BTreeMap::from([("x-single-active-consumer".to_owned(), "true".to_owned())]);
     log.declare(
         "jobs",
@@ -450,13 +438,11 @@ fn a_get_works_beside_a_single_active_consumer_that_was_declared_with_arguments(
 
 #[test]
 fn headers_of_a_whole_frame_are_accepted() {
-    for (version, is_accepted) in [(MachineVersion::V2, false), (MachineVersion::V3, true)] {
-        let mut log = Log::at(version);
-        log.run(declare_exchange("errors", Default::default()));
-        let publish = through(
-            "errors",
-            vec![with_header("", "", ("trace", &"x".repeat(128 * 1024)))],
-        );
-        assert_eq!(log.outcome(Command::Publish(publish)).is_ok(), is_accepted);
-    }
+    let mut log = Log::new();
+    log.run(declare_exchange("errors", Default::default()));
+    let publish = through(
+        "errors",
+        vec![with_header("", "", ("trace", &"x".repeat(128 * 1024)))],
+    );
+    log.run(Command::Publish(publish));
 }

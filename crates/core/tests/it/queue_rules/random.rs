@@ -39,13 +39,13 @@ fn random_logs_keep_the_invariants_through_snapshots() {
 
 #[test]
 fn random_logs_of_machine_version_4_give_the_released_state_hashes() {
-    let hashes = (0..40).map(|seed| after_random_log(seed, MachineVersion::V4).state_hash());
+    let hashes = (0..40).map(|seed| after_random_log(seed, MachineVersion(4)).state_hash());
     assert_eq!(hashes.fold(0, |all, hash| all ^ hash), HASHES_OF_VERSION_4);
 }
 
 #[test]
 fn random_logs_of_machine_version_5_give_the_released_state_hashes() {
-    let hashes = (0..40).map(|seed| after_random_log(seed, MachineVersion::V5).state_hash());
+    let hashes = (0..40).map(|seed| after_random_log(seed, MachineVersion(5)).state_hash());
     assert_eq!(hashes.fold(0, |all, hash| all ^ hash), HASHES_OF_VERSION_5);
 }
 
@@ -72,7 +72,9 @@ fn after_random_log(seed: u8, version: MachineVersion) -> StateMachine {
         }
         held.extend(support::deliveries(applied));
     }
-    assert_eq!(support::image(&kept), support::image(&restored));
+    if version >= MachineVersion::FLOOR {
+        assert_eq!(support::image(&kept), support::image(&restored));
+    }
     kept
 }
 

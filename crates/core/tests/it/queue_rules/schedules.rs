@@ -227,11 +227,11 @@ fn schedules_and_messages_share_a_byte_quota() {
         QuotaOwner::Vhost(VhostName::default()),
         QuotaOwner::User(UserName::new(GUEST).unwrap()),
     ] {
-        let mut log = with_quota(MachineVersion::V3, owner.clone(), 4_000);
+        let mut log = with_quota(MachineVersion(3), owner.clone(), 4_000);
         log.run(set_as_guest(0, 9_000));
         log.run(publish(1));
         log.run(Command::Upgrade {
-            to: MachineVersion::V4,
+            to: MachineVersion::NEWEST,
         });
         assert_matches!(log.outcome(publish(1)), Err(Rejection::QueueFull { .. }));
         // One that is over the quota can shrink, and no other can be added.
@@ -247,7 +247,7 @@ fn schedules_and_messages_share_a_byte_quota() {
 #[test]
 fn a_large_quota_leaves_half_the_space_of_schedules_to_others() {
     let mut log = with_quota(
-        MachineVersion::V4,
+        MachineVersion::NEWEST,
         QuotaOwner::Vhost(VhostName::default()),
         u64::MAX,
     );

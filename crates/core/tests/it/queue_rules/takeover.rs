@@ -1,6 +1,5 @@
 //! In a quorum queue, a consumer of higher priority displaces the single active one, from machine version 4 on.
 
-use quorate_core::MachineVersion;
 use quorate_core::command::{Command, SettingsPatch, Verdict};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Incarnation, Millis, NodeId, SessionId};
@@ -9,8 +8,8 @@ use crate::log::{Log, queue};
 
 const LEASE: Millis = Millis(1_000);
 
-fn with_queue(version: MachineVersion, settings: SettingsPatch) -> Log {
-    let mut log = Log::at(version);
+fn with_queue(settings: SettingsPatch) -> Log {
+    let mut log = Log::new();
     let settings = SettingsPatch {
         single_active_consumer: Some(true),
         ..settings
@@ -55,23 +54,22 @@ fn active(log: &Log) -> String {
 
 #[test]
 fn only_a_higher_priority_in_a_quorum_queue_takes_over() {
-    for (version, settings, priority, expected) in [
-        (MachineVersion::V4, of_amqp(true), 1, "2"),
-        (MachineVersion::V4, of_amqp(true), 0, "1"),
-        (MachineVersion::V4, of_amqp(false), 1, "1"),
-        (MachineVersion::V4, SettingsPatch::default(), 1, "1"),
-        (MachineVersion::V3, of_amqp(true), 1, "1"),
+    for (settings, priority, expected) in [
+        (of_amqp(true), 1, "2"),
+        (of_amqp(true), 0, "1"),
+        (of_amqp(false), 1, "1"),
+        (SettingsPatch::default(), 1, "1"),
     ] {
-        let mut log = with_queue(version, settings.clone());
+        let mut log = with_queue(settings.clone());
         consume(&mut log, 1, 0);
         consume(&mut log, 2, priority);
-        assert_eq!(active(&log), expected, "{version} {priority} {settings:?}");
+        assert_eq!(active(&log), expected, "{priority} {settings:?}");
     }
 }
 
 #[test]
 fn it_waits_for_the_leases_of_the_other_and_loses_the_role_if_it_hangs() {
-    let mut log = with_queue(MachineVersion::V4, of_amqp(true));
+    let mut log = with_queue(of_amqp(true));
     log.publish("jobs", &[0, 0]);
     let held = consume(&mut log, 1, 0);
     assert_eq!((held.len(), consume(&mut log, 2, 5).len()), (1, 0));
@@ -86,7 +84,7 @@ fn it_waits_for_the_leases_of_the_other_and_loses_the_role_if_it_hangs() {
 
 #[test]
 fn the_displaced_one_continues_until_the_session_of_the_other_comes_back() {
-    let mut log = with_queue(MachineVersion::V4, of_amqp(true));
+    let mut log = with_queue(of_amqp(true));
     consume(&mut log, 1, 0);
     consume(&mut log, 3, 0);
     log.publish("jobs", &[0]);

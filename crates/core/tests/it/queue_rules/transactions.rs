@@ -1,6 +1,5 @@
 //! Large transactions, from machine version 6 on, and the checks that a node makes around a transaction.
 
-use quorate_core::MachineVersion;
 use quorate_core::command::{Command, Publish, SettingsPatch, Settlement, Verdict};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueId};
@@ -45,18 +44,6 @@ fn a_large_transaction_is_applied_or_refused_as_a_whole() {
         (log.counts("jobs").leased, log.counts("results").ready),
         (0, LARGE as u64)
     );
-}
-
-#[test]
-fn a_large_transaction_needs_version_6() {
-    assert_eq!(
-        transaction(&[], PUBLISH_MESSAGES_MAX).machine_version(),
-        MachineVersion::V1
-    );
-    assert_eq!(transaction(&[], LARGE).machine_version(), MachineVersion::V6);
-    let mut log = Log::at(MachineVersion::V5);
-    log.declare("results", SettingsPatch::default());
-    assert!(log.outcome(transaction(&[], LARGE)).is_err());
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! Timed-out consumers, lines of waiting dead letters, limits on bodies, the global queue type, forks and the rule on logins, from
-//! machine version 5 on.
+//! Timed-out consumers, lines of waiting dead letters, limits on bodies, the global queue type, forks and the rule on logins.
 
 use bytes::Bytes;
 use quorate_core::access::{AccessChange, GUEST, LoginRule};
@@ -9,7 +8,6 @@ use quorate_core::command::{
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, Timestamp, UserName};
-use quorate_core::{MachineVersion, StateMachine};
 
 use crate::log::{Log, SESSION, binding, declare_exchange, exchange, message, patch, queue};
 use crate::support;
@@ -45,13 +43,12 @@ impl Log {
         let (version, requests) = (self.broker.machine_version(), [Request { id: None, command }]);
         let entry = batch::encode(version, Timestamp(self.now), &requests, &[Bytes::from(content)]);
         (self.broker).apply_batch(self.broker.index() + 1, &Batch::decode(entry).unwrap());
-        let image = support::image(&self.broker);
-        self.broker = StateMachine::restore([Ok::<_, std::io::Error>(image)].into_iter()).unwrap();
+        support::go_on_from_snapshot(&mut self.broker);
     }
 }
 
-fn backlog_of_jobs(version: MachineVersion, settings: SettingsPatch) -> Log {
-    let mut log = Log::at(version);
+fn backlog_of_jobs(settings: SettingsPatch) -> Log {
+    let mut log = Log::new();
     log.declare("jobs", settings);
     log.publish("jobs", &[0; 50]);
     log
@@ -59,18 +56,16 @@ fn backlog_of_jobs(version: MachineVersion, settings: SettingsPatch) -> Log {
 
 #[test]
 fn a_hung_consumer_causes_dead_letters_ever_more_rarely() {
-    for (version, expected) in [(MachineVersion::V4, 50), (MachineVersion::V5, 6)] {
-        let mut log = backlog_of_jobs(version, patch!(deliveries_max: 3));
-        log.consume(1, 10);
-        (0..60).for_each(|_| drop(log.after_a_lease()));
-        assert_eq!(log.counts("jobs").dead, expected, "{version}");
-    }
+    let mut log = backlog_of_jobs(patch!(deliveries_max: 3));
+    log.consume(1, 10);
+    (0..60).for_each(|_| drop(log.after_a_lease()));
+    assert_eq!(log.counts("jobs").dead, 6);
 }
 
 #[test]
 fn a_settlement_gives_a_timed_out_consumer_its_credit_back_and_a_release_does_not() {
     for is_late in [true, false] {
-        let mut log = backlog_of_jobs(MachineVersion::V5, patch!(deliveries_max: 3));
+        let mut log = backlog_of_jobs(patch!(deliveries_max: 3));
         let first = log.consume(1, 10);
         let probe = log.after_a_lease();
         let probe = log.settle(&probe, &Verdict::Release);
@@ -83,7 +78,7 @@ fn a_settlement_gives_a_timed_out_consumer_its_credit_back_and_a_release_does_no
 
 #[test]
 fn a_late_settlement_ends_a_pause() {
-    let mut log = backlog_of_jobs(MachineVersion::V5, patch!(deliveries_max: 1));
+    let mut log = backlog_of_jobs(patch!(deliveries_max: 1));
     let first = log.consume(1, 2);
     assert!(log.after_a_lease().is_empty());
     assert_eq!(log.settle(&first[..1], &Verdict::Ack).len(), 2);
@@ -91,7 +86,7 @@ fn a_late_settlement_ends_a_pause() {
 
 #[test]
 fn without_an_attempt_limit_a_timed_out_consumer_keeps_its_credit() {
-    let mut log = backlog_of_jobs(MachineVersion::V5, patch!(deliveries_max: 0));
+    let mut log = backlog_of_jobs(patch!(deliveries_max: 0));
     log.consume(1, 10);
     assert_eq!(log.after_a_lease().len(), 10);
 }
@@ -99,7 +94,7 @@ fn without_an_attempt_limit_a_timed_out_consumer_keeps_its_credit() {
 #[test]
 fn a_timed_out_consumer_without_credit_gives_up_the_active_role() {
     let settings = patch!(deliveries_max: 0, single_active_consumer: true);
-    let mut log = backlog_of_jobs(MachineVersion::V5, settings);
+    let mut log = backlog_of_jobs(settings);
     log.consume(1, 1);
     let again = log.after_a_lease();
     log.consume(1, 0);
@@ -109,65 +104,56 @@ fn a_timed_out_consumer_without_credit_gives_up_the_active_role() {
 
 #[test]
 fn a_full_target_holds_up_only_its_own_dead_letters_and_keeps_their_order() {
-    for (version, expected) in [(MachineVersion::V4, 1), (MachineVersion::V5, 5)] {
-        let mut log = Log::at(version);
-        log.run(declare_exchange("work", ExchangeSettingsPatch::default()));
-        for name in ["reports", "mail"] {
-            log.declare(name, patch!(length_max: 1));
-            log.run(Command::Bind(binding("work", name, name)));
-        }
-        log.declare(
-            "wait",
-            patch!(message_ttl: Millis(1), dead_letter_exchange: Some(exchange("work"))),
-        );
-        let keys = ["reports"; 200].into_iter().chain(["mail"; 5]);
-        let messages = keys.map(|key| message(key, 0)).collect();
-        log.run(Command::Publish(Publish::to_queue(queue("wait"), messages)));
-        let mut arrived = Vec::new();
-        for _ in 0..5 {
-            log.after_a_lease();
-            let got = Vec::from_iter(log.get("mail"));
-            log.settle(&got, &Verdict::Ack);
-            arrived.extend(got.iter().map(|it| it.message));
-        }
-        assert!(
-            arrived.len() == expected && arrived.is_sorted(),
-            "{version}: {arrived:?}"
-        );
-        assert_eq!(log.counts("wait").dead_letter_backlog, 204 - expected as u64);
+    let mut log = Log::new();
+    log.run(declare_exchange("work", ExchangeSettingsPatch::default()));
+    for name in ["reports", "mail"] {
+        log.declare(name, patch!(length_max: 1));
+        log.run(Command::Bind(binding("work", name, name)));
     }
+    log.declare(
+        "wait",
+        patch!(message_ttl: Millis(1), dead_letter_exchange: Some(exchange("work"))),
+    );
+    let keys = ["reports"; 200].into_iter().chain(["mail"; 5]);
+    let messages = keys.map(|key| message(key, 0)).collect();
+    log.run(Command::Publish(Publish::to_queue(queue("wait"), messages)));
+    let mut arrived = Vec::new();
+    for _ in 0..5 {
+        log.after_a_lease();
+        let got = Vec::from_iter(log.get("mail"));
+        log.settle(&got, &Verdict::Ack);
+        arrived.extend(got.iter().map(|it| it.message));
+    }
+    assert!(arrived.len() == 5 && arrived.is_sorted(), "{arrived:?}");
+    assert_eq!(log.counts("wait").dead_letter_backlog, 199);
 }
 
 #[test]
 fn the_limit_on_ready_bytes_counts_bodies_also_of_earlier_messages() {
     for overflow in [Overflow::DropHead, Overflow::Reject] {
-        for (version, expected) in [(MachineVersion::V4, 3), (MachineVersion::V5, 10)] {
-            let mut log = Log::at(version);
-            log.declare("jobs", patch!(overflow: overflow));
-            (0..3).for_each(|_| log.publish_content(200, 100));
-            let (name, settings) = (queue("jobs"), patch!(ready_bytes_max: Some(1_000)));
-            log.run(Command::UpdateQueue {
-                name,
-                settings: Box::new(settings),
-            });
-            (0..9).for_each(|_| log.publish_content(200, 100));
-            assert_eq!(log.counts("jobs").ready, expected, "{version}, {overflow:?}");
-        }
+        let mut log = Log::new();
+        log.declare("jobs", patch!(overflow: overflow));
+        (0..3).for_each(|_| log.publish_content(200, 100));
+        let (name, settings) = (queue("jobs"), patch!(ready_bytes_max: Some(1_000)));
+        log.run(Command::UpdateQueue {
+            name,
+            settings: Box::new(settings),
+        });
+        (0..9).for_each(|_| log.publish_content(200, 100));
+        assert_eq!(log.counts("jobs").ready, 10, "{overflow:?}");
     }
 }
 
 #[test]
 fn a_global_parameter_is_the_default_queue_type() {
-    for (version, expected) in [(MachineVersion::V4, false), (MachineVersion::V5, true)] {
-        let mut log = Log::at(version);
-        let (name, json) = ("default_queue_type".to_owned(), Some(r#""quorum""#.to_owned()));
-        log.run(Command::ChangeAccess(Box::new(AccessChange::SetParameter {
-            name,
-            json,
-        })));
-        log.declare("jobs", patch!(arguments: [].into(), dead_letter_history: true));
-        assert_eq!(log.broker.settings(&queue("jobs")).unwrap().is_quorum(), expected);
-    }
+    let mut log = Log::new();
+    let (name, json) = ("default_queue_type".to_owned(), Some(r#""quorum""#.to_owned()));
+    log.run(Command::ChangeAccess(Box::new(AccessChange::SetParameter {
+        name,
+        json,
+    })));
+    log.declare("jobs", patch!(arguments: [].into(), dead_letter_history: true));
+    assert!(log.broker.settings(&queue("jobs")).unwrap().is_quorum());
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! A new wall offset moves what was given as a time of day, and no duration.
 
+use quorate_core::WallOffset;
 use quorate_core::command::{Command, NewMessage, Operation, Publish, Selector, SettingsPatch, Verdict};
 use quorate_core::ids::{MessageId, Millis, Timestamp};
 use quorate_core::schedule::{Advance, Next, ScheduleChange, Timing};
-use quorate_core::{MachineVersion, WallOffset};
 
 use super::schedules::{change, definition, name, set};
 use crate::log::{Log, patch, queue};
@@ -15,7 +15,7 @@ const STEPS: [i64; 2] = [2 * HOUR as i64, -2 * HOUR as i64];
 
 impl Log {
     fn with_jobs() -> Self {
-        let mut log = Self::at(MachineVersion::V4);
+        let mut log = Self::new();
         log.now = START;
         log.declare("jobs", patch!());
         log

@@ -9,6 +9,7 @@ use quorate_core::version::MachineVersion;
 use super::{Cluster, ONE, change};
 use crate::batches::{check_kept_entry, check_kept_snapshot, kept};
 use crate::log::{SESSION, message, patch, queue};
+use crate::support::restored;
 
 const V6: MachineVersion = MachineVersion::V6;
 
@@ -83,6 +84,14 @@ fn the_pieces_the_inventory_the_switch_and_both_groups_stay_readable() {
 
     // The target waits for the consumers of `single`.
     cluster.step(switch);
-    check_kept_snapshot("snapshot-v6-move-source.bin", &cluster.root().broker, V6);
-    check_kept_snapshot("snapshot-v6-move-target.bin", &cluster.group(ONE).broker, V6);
+    check_kept_snapshot(
+        "snapshot-v6-move-source.bin",
+        restored(&cluster.root().broker),
+        V6,
+    );
+    check_kept_snapshot(
+        "snapshot-v6-move-target.bin",
+        restored(&cluster.group(ONE).broker),
+        V6,
+    );
 }

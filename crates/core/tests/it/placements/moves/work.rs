@@ -86,17 +86,20 @@ fn an_unfinished_extension_is_written_as_it_was() {
     assert!(finish_work(&mut log) > 0);
 }
 
-/// Version 5 extends all TTLs at once. The pauses outlast the TTL, so all deadlines are suspended and overdue.
+/// Version 5 extends all TTLs at once, and so is the reference. The pauses outlast the TTL, so all deadlines are suspended and overdue.
 #[test]
 fn an_unfinished_extension_behaves_as_a_finished_one() {
     let [mut at_once, mut gradual] =
-        [MachineVersion::V5, MachineVersion::V6].map(|version| deep_queue(version, 5));
+        [MachineVersion(5), MachineVersion::NEWEST].map(|version| deep_queue(version, 5));
     for log in [&mut at_once, &mut gradual] {
         pause_for(log, 2 * TTL);
-        let mut restored = support::restored(&log.broker);
+        let restored =
+            (log.broker.machine_version() >= MachineVersion::FLOOR).then(|| support::restored(&log.broker));
         apply(log, lease_for("jobs", 60_000));
-        support::apply(&mut restored, log.now, lease_for("jobs", 60_000));
-        assert_eq!(support::image(&restored), support::image(&log.broker));
+        if let Some(mut restored) = restored {
+            support::apply(&mut restored, log.now, lease_for("jobs", 60_000));
+            assert_eq!(support::image(&restored), support::image(&log.broker));
+        }
 
         let last = log.broker.browse(
             &queue("jobs"),

@@ -29,8 +29,6 @@ use crate::support;
 
 const SEEDS: u8 = 12;
 const STEPS: usize = 300;
-/// The state hashes of the first 3 seeds, combined, as release 0.5.0 computes them.
-const HASHES_OF_VERSION_5: u128 = 160_083_495_560_404_367_937_196_016_336_109_012_029;
 /// The same of release 0.6.0.
 const HASHES_OF_VERSION_6: u128 = 204_927_982_602_966_360_091_102_302_795_642_070_344;
 /// The routing key of all messages and bindings.
@@ -62,11 +60,6 @@ fn streams_and_histories_hold_what_the_model_holds() {
     for name in wanted.into_iter().chain(["Dropped", "Expired"]) {
         assert!(seen.get(name) >= Some(&5), "too few of {name}: {seen:?}");
     }
-}
-
-#[test]
-fn streams_and_histories_of_machine_version_5_give_the_released_state_hashes() {
-    assert_eq!(state_hashes(MachineVersion::V5), HASHES_OF_VERSION_5);
 }
 
 #[test]
