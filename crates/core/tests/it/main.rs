@@ -4,6 +4,7 @@ mod accidents;
 mod batches;
 mod bench_paths;
 mod extremes;
+mod floor;
 mod golden;
 mod groups;
 mod lease_answers;
