@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ExchangeName, IssuerName, Millis, Timestamp, TokenName, UserName, VhostName};
 use crate::issuer::{Issuer, IssuerChange};
+use crate::legacy::{OldRule, Rules};
 use crate::limits::{
     API_TOKENS_MAX, METADATA_BYTES_MAX, PARAMETERS_MAX, PASSWORD_HASH_BYTES_MAX, PATTERN_BYTES_MAX,
     PERMISSIONS_MAX, SETUP_PARAMETERS_MAX, USERS_MAX,
@@ -19,7 +20,6 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{check_span, invalid};
 use crate::quota::{Quota, QuotaOwner};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 use crate::vhost::VhostInfo;
 
 /// The first user, whose password is its name. It cannot log in while authentication is enabled.
@@ -215,9 +215,9 @@ pub enum AccessChange {
         /// None removes it.
         json: Option<String>,
     },
-    /// Replaces the rule, except that only `Optional` replaces `Required`. From machine version 5 on.
+    /// Replaces the rule, except that only `Optional` replaces `Required`.
     SetLoginRule(LoginRule),
-    /// From machine version 5 on.
+    /// Changes an identity provider.
     ChangeIssuer(IssuerName, IssuerChange),
 }
 
@@ -306,7 +306,7 @@ impl StateMachine {
         };
         self.ignored_by_quotas = None;
         let guest_hash = self.guest_hash().cloned();
-        self.access.change(change, self.now, self.version)?;
+        self.access.change(change, self.now, self.rules)?;
         if self.access.login_rule == LoginRule::RequiredOnceGuestChanges
             && self.guest_hash() != guest_hash.as_ref()
         {
@@ -318,12 +318,7 @@ impl StateMachine {
 }
 
 impl Access {
-    fn change(
-        &mut self,
-        change: &AccessChange,
-        now: Timestamp,
-        version: MachineVersion,
-    ) -> Result<(), Rejection> {
+    fn change(&mut self, change: &AccessChange, now: Timestamp, rules: Rules) -> Result<(), Rejection> {
         match change {
             AccessChange::AddUser {
                 name,
@@ -478,7 +473,8 @@ impl Access {
             } => {
                 check_metadata("parameter", [name, json])?;
                 if !self.parameters.contains_key(name) {
-                    let is_record = name.starts_with(SETUP_PARAMETER_PREFIX) && version >= MachineVersion::V7;
+                    let is_record = name.starts_with(SETUP_PARAMETER_PREFIX)
+                        && !rules.has(OldRule::SetupRecordWithinLimit);
                     let count_max = PARAMETERS_MAX + if is_record { SETUP_PARAMETERS_MAX } else { 0 };
                     check_count(self.parameters.len(), count_max, "global parameters")?;
                 }

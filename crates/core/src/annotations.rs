@@ -1,4 +1,4 @@
-//! Annotations that the holder of a lease attaches to its message, as with AMQP 1.0's `modified` outcome. From machine version 6 on.
+//! Annotations that the holder of a lease attaches to its message, as with AMQP 1.0's `modified` outcome.
 //!
 //! They stay with the message in every queue that it enters. A stream or a history keeps those of a dead letter. They do not count
 //! toward the bytes of a queue or a quota.

@@ -19,13 +19,13 @@ use crate::event::{Change, LeasedBy};
 use crate::ids::{
     ClientId, ConsumerId, Millis, NodeId, QueueId, QueueName, RequestId, SessionId, Timestamp, Token,
 };
+use crate::legacy::OldRule;
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement::PARTITION_BITS;
 use crate::poison::Allowed;
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// Passing over this many recipients or suspects takes about as long as one delivery.
 const PASSED_OVER_PER_DELIVERY: usize = 16;
@@ -198,7 +198,7 @@ impl StateMachine {
 
     /// Whether a message fits into a response. The first always does.
     fn fits(&self, answer: &Answer, queue: QueueId, position: u64) -> bool {
-        if self.version == MachineVersion::V1 || answer.leased.is_empty() {
+        if answer.leased.is_empty() || self.rules.has(OldRule::LeaseResponseUnlimited) {
             return true;
         }
         let content_bytes = self.record(queue, position).content_bytes as usize;
@@ -270,7 +270,7 @@ impl StateMachine {
     fn may_assign(&mut self, id: QueueId, began: usize) -> bool {
         let may = self.assigned < limits::ASSIGNED_PER_ENTRY_MAX
             || self.assigned - began < limits::ASSIGNED_PER_QUEUE_MIN
-            || self.version < MachineVersion::V4;
+            || self.rules.has(OldRule::AssignmentUnlimited);
         if !may {
             self.unfinished.insert(id);
         }

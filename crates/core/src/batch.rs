@@ -22,10 +22,10 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::codec::v1;
 use crate::command::Request;
 use crate::hash::{self, encode_into};
 use crate::ids::Timestamp;
+use crate::legacy::v1;
 use crate::limits::REQUESTS_PER_ENTRY_MAX;
 use crate::outcome::Outcome;
 use crate::state_machine::Meta;

@@ -36,7 +36,7 @@ pub struct MessageView {
     pub ready_at: Option<Timestamp>,
     /// Of a leased message.
     pub lease: Option<LeaseView>,
-    /// 0 to 9 under machine version 1, and up to 255 from version 2 on.
+    /// Its priority as published.
     pub priority: u8,
     /// Empty if it has none.
     pub group: String,
@@ -228,7 +228,7 @@ pub enum Obstacle {
         /// Ready messages.
         ready: u64,
     },
-    /// Dead letters wait because their route names a target in another placement. From machine version 6 on.
+    /// Dead letters wait because their route names a target in another placement.
     DeadLetterTargetElsewhere {
         /// How many. [`DeadLetterBacklog`](Self::DeadLetterBacklog) leaves them out.
         messages: u64,

@@ -6,12 +6,12 @@ use crate::command::Overflow;
 use crate::dedup::PendingIds;
 use crate::effect::DeadReason;
 use crate::ids::QueueId;
+use crate::legacy::OldRule;
 use crate::limits::EXCESS_DROPPED_MAX;
 use crate::outcome::{Rejection, RemovalReason};
 use crate::queue::Tally;
 use crate::state_machine::StateMachine;
 use crate::usage::Sums;
-use crate::version::MachineVersion;
 
 /// The reservations of plans that are not executed yet.
 #[derive(Debug, Default)]
@@ -74,8 +74,8 @@ impl StateMachine {
             None => Ok(()),
             Some(limit) => Err(Rejection::QueueFull {
                 queue: queue.head.name.clone(),
-                limit: match self.version < MachineVersion::V4
-                    && self.shard_role.is_some_and(|role| role.is_one_of_several)
+                limit: match self.shard_role.is_some_and(|role| role.is_one_of_several)
+                    && self.rules.has(OldRule::LengthLimitsDivided)
                 {
                     true => limit + " (the figures of one partition)",
                     false => limit,

@@ -4,9 +4,9 @@
 //! an entry in [`Queue::due_times`]. No rule of apply reads it.
 
 use crate::ids::{QueueId, Timestamp};
+use crate::legacy::OldRule;
 use crate::queue::{Queue, Record};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// The messages that become due in one such period share their entries in the index of ages, and count as older by position.
 const AGE_PERIOD_MS: u64 = 256;
@@ -16,12 +16,13 @@ pub(crate) fn age_key(due_at: Timestamp) -> u64 {
 }
 
 impl StateMachine {
-    /// Restarts the age of a message. Snapshots of older versions cannot store that.
+    /// Restarts the age of a message.
     pub(crate) fn restart_age(&mut self, queue: QueueId, position: u64) {
-        if self.version >= MachineVersion::V3 {
-            let now = self.now;
-            self.existing_queue_mut(queue).set_due_time(position, now);
+        if self.rules.has(OldRule::NoDueTimes) {
+            return;
         }
+        let now = self.now;
+        self.existing_queue_mut(queue).set_due_time(position, now);
     }
 }
 

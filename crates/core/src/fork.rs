@@ -1,4 +1,4 @@
-//! Records how much a cluster has of each log that a recovery has superseded, from machine version 5 on.
+//! Records how much a cluster has of each log that a recovery has superseded.
 //!
 //! A recovered group has a new cluster id. A copy with the old id may have later entries, whose messages an operator can salvage.
 //! The group records its own [`Fork`]s, and the root those of all groups.

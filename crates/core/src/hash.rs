@@ -3,15 +3,15 @@
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
+use crate::legacy::{OldRule, Rules, v1};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::state_machine::{Applied, Meta};
-use crate::version::MachineVersion;
 
 /// `h(i) = xxh3_128(h(i-1), index, digest, outcomes, effects)`. It is equal on nodes that applied the same entries with
 /// the same results and, barring a collision, differs otherwise. Retried requests need no hashing, because they follow
 /// from the entries.
 ///
-/// From machine version 2 on, a rejection is hashed by its code, so a release may reword its text.
+/// A rejection is hashed by its code, so a release may reword its text.
 #[derive(Debug, Default)]
 pub(crate) struct RollingHash {
     value: u128,
@@ -33,14 +33,14 @@ impl RollingHash {
         self.value
     }
 
-    pub(crate) fn update(&mut self, version: MachineVersion, meta: &Meta, applied: &Applied) {
+    pub(crate) fn update(&mut self, rules: Rules, meta: &Meta, applied: &Applied) {
         let scratch = &mut self.scratch;
         scratch.clear();
         scratch.extend_from_slice(&self.value.to_le_bytes());
         scratch.extend_from_slice(&meta.index.to_le_bytes());
         scratch.extend_from_slice(&meta.digest.to_le_bytes());
-        if version == MachineVersion::V1 {
-            encode_into(&applied.outcomes, scratch);
+        if rules.has(OldRule::RejectionTextsHashed) {
+            v1::encode_for_hash(&applied.outcomes, scratch);
         } else {
             for outcome in &applied.outcomes {
                 encode_with_codes(outcome, scratch);
@@ -133,6 +133,7 @@ pub(crate) fn encoded_len(value: &impl Serialize) -> usize {
 mod tests {
     use super::*;
     use crate::ids::Timestamp;
+    use crate::version::MachineVersion;
 
     fn hash(version: MachineVersion, outcome: Outcome) -> u128 {
         let meta = Meta {
@@ -145,7 +146,7 @@ mod tests {
             ..Applied::default()
         };
         let mut hash = RollingHash::default();
-        hash.update(version, &meta, &applied);
+        hash.update(Rules { version }, &meta, &applied);
         hash.value()
     }
 
@@ -162,7 +163,7 @@ mod tests {
         for place in places {
             let worded =
                 |version, text: &str| hash(version, place(Rejection::LimitExceeded(text.to_owned())));
-            let (v1, v2) = (MachineVersion::V1, MachineVersion::V2);
+            let (v1, v2) = (MachineVersion::V1, MachineVersion(2));
             assert_ne!(worded(v1, "one"), worded(v1, "another"));
             assert_eq!(worded(v2, "one"), worded(v2, "another"));
             assert_ne!(worded(v2, "one"), hash(v2, place(Rejection::StaleLease)));

@@ -10,10 +10,10 @@ use crate::command::{Annotations, CopyId, DEFAULT_EXCHANGE, Selector, Settings};
 use crate::dead_letter::AsPublished;
 use crate::effect::DeadReason;
 use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp, Token};
+use crate::legacy::{OldRule, Rules};
 use crate::limits::DEATHS_MAX;
 use crate::queue::{Head, Record};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// A message that is published with this header has been a dead letter before.
 pub(crate) const FIRST_DEATH_QUEUE: &str = "x-first-death-queue";
@@ -21,14 +21,14 @@ pub(crate) const FIRST_DEATH_QUEUE: &str = "x-first-death-queue";
 /// Persisted in snapshots, apart from its record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeathRecords {
-    /// Before machine version 4: the keys that it was published with beside its routing key.
+    /// Under `OldRule::RoutingInfoInRecords`: the keys that it was published with beside its routing key.
     pub extra_keys: Vec<String>,
     /// One for each queue and reason, in the order in which each first happened; at most [`DEATHS_MAX`].
     pub deaths: Vec<Death>,
     /// How it came into its queue.
     pub route: Route,
     /// The exchange through which it came to its last death, if that repeats an earlier death with another exchange.
-    /// Persisted by itself, since machine version 2 has the shape without it.
+    /// Persisted by itself, because the released shape lacks it.
     #[serde(skip)]
     pub last_exchange: Option<ExchangeName>,
 }
@@ -117,7 +117,8 @@ impl StateMachine {
     ) -> Cow<'a, BTreeMap<String, String>> {
         let own = published.headers;
         let is_wanted = || self.routes_by_header("x-first-death-") || self.routes_by_header("x-last-death-");
-        if self.version < MachineVersion::V3 || queue.settings.is_delay_queue() || !is_wanted() {
+        if self.rules.has(OldRule::NoRoutingByDeathHeaders) || queue.settings.is_delay_queue() || !is_wanted()
+        {
             return Cow::Borrowed(own);
         }
         let mut headers = own.clone();
@@ -171,7 +172,7 @@ impl DeathRecords {
         settings: &Settings,
         reason: DeadReason,
         at: Timestamp,
-        version: MachineVersion,
+        rules: Rules,
     ) {
         let recency = self
             .deaths
@@ -183,7 +184,8 @@ impl DeathRecords {
         if let Some(same) = self.deaths.iter_mut().find(|death| is_same(death)) {
             same.count += 1;
             same.recency = recency;
-            let differs = version >= MachineVersion::V3 && same.route.exchange != self.route.exchange;
+            let differs =
+                !rules.has(OldRule::RepeatedDeathLosesExchange) && same.route.exchange != self.route.exchange;
             self.last_exchange = self.route.exchange.clone().filter(|_| differs);
         } else if self.deaths.len() < DEATHS_MAX {
             self.last_exchange = None;

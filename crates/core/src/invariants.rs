@@ -223,7 +223,7 @@ impl Checker<'_> {
     fn check_stream(&mut self, id: QueueId, queue: &Queue) {
         let (name, stream) = (&queue.head.name, queue.stream.as_ref());
         self.deadlines.extend(
-            (queue.retention_deadline(self.broker.version)).map(|at| (at, Due::Retention { queue: id })),
+            (queue.retention_deadline(self.broker.rules)).map(|at| (at, Due::Retention { queue: id })),
         );
         self.ensure(stream.is_none_or(|it| it.is_consistent()), || {
             format!("queue {name}: its chunks are out of order, or miscounted")

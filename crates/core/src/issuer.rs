@@ -1,4 +1,4 @@
-//! Identity providers whose tokens log in, with their public keys. From machine version 5 on.
+//! Identity providers whose tokens log in, with their public keys.
 //!
 //! The state only stores them. A node fetches the keys, and verifies tokens.
 

@@ -119,6 +119,7 @@ pub mod ids;
 pub mod invariants;
 pub mod issuer;
 mod leadership;
+mod legacy;
 mod lifecycle;
 mod lifetime;
 pub mod limits;

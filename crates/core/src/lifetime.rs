@@ -5,9 +5,9 @@
 //! - A queue with an `idle_ttl` is deleted when it has had no consumer, declare, update or lease for that long.
 //! - An `auto_delete` exchange is deleted when the last binding from it is removed.
 //!
-//! From machine version 3 on, an outage deletes no durable queue: a consumer that is interrupted does not trigger
+//! An outage deletes no durable queue: a consumer that is interrupted does not trigger
 //! `auto_delete`, and idle times start again with each leadership. A lease call is a use for as long as it waits.
-//! From version 4 on, that includes the time in which a shard of the queue's placement has no leader.
+//! An outage includes the time in which a shard of the queue's placement has no leader.
 //! Dead letters that wait for their targets [outlive](crate::dead_letter) their queue.
 
 use std::collections::BTreeSet;
@@ -15,9 +15,9 @@ use std::collections::BTreeSet;
 use crate::deadlines::Due;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, SessionId, ShardId, Timestamp};
+use crate::legacy::OldRule;
 use crate::session::Ending;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 impl StateMachine {
     /// Whether a session has exclusive queues.
@@ -54,12 +54,12 @@ impl StateMachine {
 
     /// The expiry of an `auto_delete` queue may be due to its last consumer, which a wait does not undo.
     fn counts_waits_as_use(&self, id: QueueId) -> bool {
-        self.version >= MachineVersion::V3 && !self.existing_queue(id).head.settings.auto_delete
+        !self.rules.has(OldRule::IdleWhileLeaseWaits) && !self.existing_queue(id).head.settings.auto_delete
     }
 
     pub(crate) fn last_consumer_left(&mut self, id: QueueId, ending: Ending) {
-        let is_outage =
-            ending == Ending::Interrupted && self.version >= MachineVersion::V3 || self.is_in_outage(id);
+        let is_outage = ending == Ending::Interrupted && !self.rules.has(OldRule::OutageDeletesQueues)
+            || self.is_in_outage(id);
         let head = &mut self.existing_queue_mut(id).head;
         head.has_exclusive_consumer = false;
         if head.settings.auto_delete && (head.settings.transient || !is_outage) {
@@ -96,7 +96,7 @@ impl StateMachine {
 
     /// Starts the idle time of every queue again at the end of an outage. Runs before cluster time passes the outage.
     pub(crate) fn restart_idle_times(&mut self, from: Timestamp) {
-        if self.version < MachineVersion::V3 {
+        if self.rules.has(OldRule::OutageDeletesQueues) {
             return;
         }
         let idle = self

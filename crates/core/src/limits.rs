@@ -17,7 +17,7 @@ pub const WAIT_MAX: Millis = Millis(60_000);
 
 /// Most failed leases that a queue's settings can ask for.
 pub const DELIVERIES_MAX: u32 = 1_000;
-/// Highest priority that a queue distinguishes by default, and the highest of a message under machine version 1.
+/// Highest priority that a queue distinguishes by default, and the highest of a message under `OldRule::PriorityUpToNine`.
 pub const PRIORITY_MAX: u8 = 9;
 /// Most messages of one group that are leased at one time.
 pub const GROUP_CONCURRENCY_MAX: u32 = 1_000;
@@ -42,7 +42,7 @@ pub const PUBLISH_MESSAGES_MAX: usize = 4_096;
 /// Most bytes of one content: a body of 16 MiB, headers of 64 KiB, and 4 KiB
 /// for how the two are framed.
 pub const CONTENT_BYTES_MAX: u32 = 16 * 1024 * 1024 + 64 * 1024 + 4 * 1024;
-/// From machine version 3 on: most bytes of the headers of one message as text, and the bytes that a content may have
+/// Most bytes of the headers of one message as text, and the bytes that a content may have
 /// beyond [`CONTENT_BYTES_MAX`]. It holds a 128 KiB frame of AMQP properties together with their text.
 pub const LARGE_HEADER_BYTES_MAX: u32 = 640 * 1024;
 /// Highest configurable number of ids in a deduplication window.
@@ -54,15 +54,15 @@ pub const DEDUP_FORGOTTEN_AT_ONCE: usize = 4;
 /// Most messages in one lease command.
 pub const LEASE_COUNT_MAX: u32 = 1_000;
 /// Most bytes of the response to one lease command, unless it has a single message: 4 MiB, the default limit of gRPC
-/// libraries. From machine version 2 on.
+/// libraries.
 pub const LEASE_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Most messages that one command operates on.
 pub const OPERATE_MESSAGES_MAX: usize = 4_096;
 /// Most settlements in one command.
 pub const SETTLEMENTS_MAX: usize = 4_096;
-/// Most messages in one transaction, from machine version 6 on. Before, it is [`PUBLISH_MESSAGES_MAX`].
+/// Most messages in one transaction.
 pub const TRANSACTION_MESSAGES_MAX: usize = 65_536;
-/// Most settlements in one transaction, from machine version 6 on. Before, it is [`SETTLEMENTS_MAX`].
+/// Most settlements in one transaction.
 pub const TRANSACTION_SETTLEMENTS_MAX: usize = 262_144;
 /// Most copies that one transaction makes. Below this, it may make [`ROUTES_PER_PUBLISH_MAX`] for each
 /// [`PUBLISH_MESSAGES_MAX`] of its messages.
@@ -75,7 +75,7 @@ pub const ANNOTATIONS_MAX: usize = 64;
 pub const ANNOTATIONS_BYTES_MAX: usize = 16 * 1024;
 /// Highest credit of a consumer.
 pub const CREDIT_MAX: u32 = 65_535;
-/// From machine version 5 on, the highest credit of a subscriber and of a change of credit. It stands for AMQP's "no prefetch".
+/// The highest credit of a subscriber and of a change of credit. It stands for AMQP's "no prefetch".
 pub const UNLIMITED_CREDIT: u32 = 1_000_000;
 /// Most bytes of a consumer's name.
 pub const CONSUMER_NAME_BYTES_MAX: usize = 255;
@@ -89,7 +89,7 @@ pub const BINDINGS_MAX: usize = 100_000;
 /// Most messages that one publish may bring into queues: each counts once for
 /// each queue that gets it.
 pub const ROUTES_PER_PUBLISH_MAX: usize = 65_536;
-/// Most [steps](crate::work) of routing one message, from machine version 4 on.
+/// Most [steps](crate::work) of routing one message.
 pub const ROUTE_STEPS_MAX: usize = 8_000_000;
 /// Most bytes of a routing key or a topic pattern.
 pub const ROUTING_KEY_BYTES_MAX: usize = 255;
@@ -122,12 +122,12 @@ pub const PERMISSIONS_MAX: usize = 10_000;
 pub const PATTERN_BYTES_MAX: usize = 1_024;
 /// A pattern with look-around does not match a name on which it backtracks more often than this.
 pub const PATTERN_BACKTRACKS_MAX: usize = 5_000;
-/// Nor does it match a name that takes more steps than this, each of a few nanoseconds. From machine version 4 on, a
+/// Nor does it match a name that takes more steps than this, each of a few nanoseconds. A
 /// vhost's policies of one kind share them for each name.
 pub const PATTERN_STEPS_MAX: u64 = 100_000_000;
 /// Most policies and operator policies of all vhosts. Some frameworks set one for each of their queues.
 pub const POLICIES_MAX: usize = 10_000;
-/// Most automaton states in the patterns of one vhost's policies, from machine version 4 on: tens of MiB. A state is about
+/// Most automaton states in the patterns of one vhost's policies: tens of MiB. A state is about
 /// one character of a pattern with its repeats written out.
 pub const POLICY_STATES_MAX: u64 = 500_000;
 /// The work that one entry spends on applying changed policies, in matches of a short pattern.
@@ -188,12 +188,12 @@ pub const SESSION_GRACE: Millis = Millis(10_000);
 /// Most deadlines processed in one entry. The rest stay due, so [`next_deadline`](crate::StateMachine::next_deadline)
 /// requests another entry. The same limit applies separately to the expired messages that assignment removes.
 pub const DUE_PER_ENTRY_MAX: usize = 4_096;
-/// Most messages that assignment delivers or drops in one entry, from machine version 4 on. The rest follow in the next
+/// Most messages that assignment delivers or drops in one entry. The rest follow in the next
 /// entries.
 pub const ASSIGNED_PER_ENTRY_MAX: usize = 65_536;
 /// Beyond that limit, each queue may still deliver this many, so that one deep queue does not hold up the others.
 pub const ASSIGNED_PER_QUEUE_MIN: usize = 64;
-/// Most leases of ended sessions that one entry returns, from machine version 4 on. The rest follow in the next entries.
+/// Most leases of ended sessions that one entry returns. The rest follow in the next entries.
 pub const RETURNED_PER_ENTRY_MAX: usize = 65_536;
 /// Beyond that limit, each session still returns this many, so that a usual one always ends in one entry.
 pub const RETURNED_PER_SESSION_MIN: usize = 1_024;
@@ -202,7 +202,7 @@ pub const EXCESS_DROPPED_MAX: u64 = 16_384;
 /// Most contents of purged messages and deleted queues that are dropped in one entry. While more remain,
 /// [`next_deadline`](crate::StateMachine::next_deadline) requests another entry.
 pub const PENDING_DELETES_PER_ENTRY_MAX: usize = 1_024;
-/// The same up to machine version 3.
+/// The same under `OldRule::LargePendingDeletes`.
 pub(crate) const PENDING_DELETES_PER_ENTRY_MAX_V3: usize = 16_384;
 /// Most queues in one chain of evictions, where each evicted message is dead-lettered into the next full queue. The
 /// message evicted from the last of them stays in that queue's dead set.
@@ -221,13 +221,13 @@ pub const TIMEOUT_PAUSE_MAX: Millis = Millis(3_600_000);
 pub const SUBSCRIBER_PAUSE: (Millis, Millis) = (Millis(1_000), Millis(10_000));
 /// Most expired leases of a consumer whose late settlement is recognized as the consumer's.
 pub const EXPIRED_GRANTS_MAX: usize = 64;
-/// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. From
-/// machine version 2 on, the work of routing counts as copies too.
+/// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. The
+/// work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;
 /// Of the bytes that consumers free above a quota or during an alarm, copies of dead letters may take this many at a time.
 pub const CEILING_SLACK_BYTES: u64 = 4 * 1024 * 1024;
 /// Most bytes of headers that a message keeps in memory for its dead-letter exchange, each header counted with
-/// [`KEPT_HEADER_OVERHEAD`] more. Under machine versions 2 and 3.
+/// [`KEPT_HEADER_OVERHEAD`] more. Only under `OldRule::RoutingInfoInRecords`.
 pub const KEPT_HEADER_BYTES_MAX: usize = 2 * 1024;
 /// Most bytes of keys and headers that a message keeps in memory for its dead-letter exchange, each counted with
 /// [`KEPT_HEADER_OVERHEAD`] more.
@@ -273,7 +273,7 @@ pub const MOVED_LEASES_MAX: usize = 250_000;
 /// active one.
 pub const MOVED_CONSUMERS_WAIT: Millis = Millis(3_000);
 
-/// Most TTLs that one entry extends by the pause of a move, from machine version 6 on.
+/// Most TTLs that one entry extends by the pause of a move.
 pub const TTLS_EXTENDED_PER_ENTRY_MAX: usize = 4_096;
 
 /// Most messages that one entry reads to find those.
@@ -295,7 +295,7 @@ pub const BLOCK_MESSAGES_MIN: usize = 32;
 pub const CHUNKS_REMOVED_PER_ENTRY_MAX: usize = 16_384;
 /// Chunks expire at multiples of this, so that an idle stream needs few entries.
 pub const RETENTION_SWEEP: Millis = Millis(1_000);
-/// From machine version 6 on, a stream keeps a message beyond its `max_bytes` for this long, so that a waiting reader gets it.
+/// A stream keeps a message beyond its `max_bytes` for this long, so that a waiting reader gets it.
 pub const RETENTION_GRACE: Millis = Millis(1_000);
 /// The most bytes that a stream keeps for that reason. It is about the largest publish.
 pub const RETENTION_GRACE_BYTES: u64 = 16 * 1024 * 1024;

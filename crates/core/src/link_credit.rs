@@ -1,4 +1,4 @@
-//! Link credit, as in AMQP 1.0: deliveries use it up, and settlements do not give it back. From machine version 6 on.
+//! Link credit, as in AMQP 1.0: deliveries use it up, and settlements do not give it back.
 //!
 //! The client counts its credit from the deliveries that it has received, and more may be on their way. So a consumer keeps its
 //! *unreported* grants: those that its node has not yet reported as passed on to the client. It gets a lease only while it has fewer
@@ -45,7 +45,7 @@ impl StateMachine {
         passed: u64,
         credit: u32,
     ) -> Outcome {
-        check_credit(credit, self.version.credit_max())?;
+        check_credit(credit, self.credit_max())?;
         let consumer = self.sessions.consumer_mut(session, id)?;
         let queue = consumer.queue;
         let link = consumer.link_credit.get_or_insert_default();

@@ -19,11 +19,11 @@ use crate::command::{Operation, Selector};
 use crate::effect::DeadLetter;
 use crate::event::Change;
 use crate::ids::{MessageId, Millis, QueueId, QueueName, Timestamp};
+use crate::legacy::OldRule;
 use crate::limits::{OPERATE_MESSAGES_MAX, SPAN_MAX};
 use crate::outcome::{MessageState, Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// A message's state before a redrive, kept for undo. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -239,13 +239,13 @@ impl StateMachine {
         Ok(())
     }
 
-    /// From version 6 on, a message that an operator moves evicts no other, which might be one that the same command has moved.
+    /// A message that an operator moves evicts no other, which might be one that the same command has moved.
     fn check_takes_arrival(&self, queue: QueueId, tally: Tally) -> Result<(), Rejection> {
         self.check_capacity(queue, tally, &Reservations::default())?;
-        match self.version >= MachineVersion::V6 {
-            true => self.check_drops_nothing(queue, tally),
-            false => Ok(()),
+        if self.rules.has(OldRule::OperatorMoveEvicts) {
+            return Ok(());
         }
+        self.check_drops_nothing(queue, tally)
     }
 
     fn undo_redrive(&mut self, queue: QueueId, position: u64, redrive: u64) -> Result<(), Rejection> {
@@ -307,7 +307,7 @@ impl StateMachine {
         let (id, tally) = (record.id, Tally::of(record));
         if live {
             self.check_takes_arrival(target, tally)?;
-        } else if self.version >= MachineVersion::V6 {
+        } else if !self.rules.has(OldRule::UndoIgnoresMoves) {
             self.check_takes_messages(target)?;
         }
         let group = self.group_name(queue, position);

@@ -79,7 +79,7 @@ pub enum Reply {
         /// a later entry, is sealed by a move, or has its messages in another group.
         is_empty: bool,
     },
-    /// Of the reset or the delete of a reader's name, from machine version 7 on. None if the name is new.
+    /// The offset of a reader's name before its reset or delete. None if the name is new.
     FormerOffset(Option<u64>),
 }
 

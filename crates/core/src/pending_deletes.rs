@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use crate::deadlines::Due;
 use crate::event::{Change, Event};
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
+use crate::legacy::OldRule;
 use crate::limits::{PENDING_DELETES_PER_ENTRY_MAX, PENDING_DELETES_PER_ENTRY_MAX_V3};
 use crate::outcome::RemovalReason;
 use crate::queue::{Pages, Record, State};
 use crate::state_machine::StateMachine;
 use crate::stream::Chunk;
-use crate::version::MachineVersion;
 
 /// How long after an entry the pending deletes request another. Entries of clients do the work if they come sooner, and then
 /// wait behind no other.
@@ -73,7 +73,7 @@ impl StateMachine {
         self.garbage.extend(garbage);
         let with_dedup_id = removed.iter().filter(|(_, record)| record.dedup_id().is_some());
         // The windows of moved messages are discarded with them.
-        let removed_ids = match is_moved && self.version >= MachineVersion::V6 {
+        let removed_ids = match is_moved && !self.rules.has(OldRule::MovedDedupIdsDeleted) {
             true => 0,
             false => dedup_ids - queue.lookup.dedup_ids(),
         };
@@ -146,9 +146,9 @@ impl StateMachine {
 
     /// Drops the contents of pending deletes, up to the limit of one entry, and emits an event for each message.
     pub(crate) fn drop_pending_deletes(&mut self) {
-        let count_max = match self.version >= MachineVersion::V4 {
-            true => PENDING_DELETES_PER_ENTRY_MAX,
-            false => PENDING_DELETES_PER_ENTRY_MAX_V3,
+        let count_max = match self.rules.has(OldRule::LargePendingDeletes) {
+            true => PENDING_DELETES_PER_ENTRY_MAX_V3,
+            false => PENDING_DELETES_PER_ENTRY_MAX,
         };
         for _ in 0..count_max {
             let Some(chunks) = self.pending_deletes.chunks.front_mut() else {

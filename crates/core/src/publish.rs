@@ -19,12 +19,12 @@ use crate::effect::DeadReason;
 use crate::event::{Change, Event};
 use crate::exchange::{ExchangeId, Flow, NO_HEADERS, Routed, check_header_bytes, check_routing_key};
 use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
+use crate::legacy::OldRule;
 use crate::limits;
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Replacement, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
 use crate::state_machine::StateMachine;
 use crate::stream::Letter;
-use crate::version::MachineVersion;
 
 /// A validated publish, with the destination of every message.
 #[derive(Debug)]
@@ -75,7 +75,7 @@ struct Copies {
     counts: Vec<u32>,
     /// Of those that are kept.
     fields: BTreeMap<u32, Arc<Fields>>,
-    /// In their place before machine version 4.
+    /// In their place under `OldRule::RoutingInfoInRecords`.
     routing_infos: BTreeMap<u32, Arc<RoutingInfo>>,
     /// Those that entered a full queue.
     overflowed: Vec<(QueueId, u64)>,
@@ -320,7 +320,7 @@ impl StateMachine {
         }
         self.count_flows(&plan.flows);
         self.record_dedup_hits(plan);
-        if !plan.unroutable.is_empty() && self.version >= MachineVersion::V3 {
+        if !plan.unroutable.is_empty() && !self.rules.has(OldRule::NoUnroutableEvents) {
             self.emit_unroutable_events(plan);
         }
         plan.published(self.index, copies.replaced)
@@ -374,7 +374,7 @@ impl StateMachine {
             .settings
             .dead_letter_exchange
             .is_some();
-        let addressed = has_exchange && self.version < MachineVersion::V4;
+        let addressed = has_exchange && self.rules.has(OldRule::RoutingInfoInRecords);
         for place in places {
             let message = &plan.messages[place as usize];
             let mut record = self.new_record(queue, plan, place);
@@ -387,14 +387,14 @@ impl StateMachine {
             copies.note_replaced(place, predecessors.as_ref().and_then(|found| found.newest));
             let is_hurried = replacing.is_some() && self.limit_delay(queue, &mut record, message.ttl);
             if message.is_cancel()
-                && self.version >= MachineVersion::V6
+                && !self.rules.has(OldRule::DelayQueueForgetsCancels)
                 && self.existing_queue(queue).head.settings.is_delay_queue()
             {
                 record.succession_mut().is_cancel = true;
             }
             if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
                 record.extra_mut().routing_info = Some(routing_info);
-                if self.version >= MachineVersion::V3 {
+                if !self.rules.has(OldRule::NoRoutingByDeathHeaders) {
                     record.extra_mut().exchange = plan.exchange.cloned();
                 }
             }
@@ -482,15 +482,15 @@ impl StateMachine {
             let problem = format!("{count}, with {} contents", contents.len());
             return Err(invalid("messages", problem));
         }
-        let (header_bytes_max, content_bytes_max) = match self.version {
-            MachineVersion::V1 | MachineVersion::V2 => (limits::HEADER_BYTES_MAX, limits::CONTENT_BYTES_MAX),
-            _ => (
+        let (header_bytes_max, content_bytes_max) = match self.rules.has(OldRule::SmallHeaders) {
+            true => (limits::HEADER_BYTES_MAX, limits::CONTENT_BYTES_MAX),
+            false => (
                 limits::LARGE_HEADER_BYTES_MAX as usize,
                 limits::CONTENT_BYTES_MAX + limits::LARGE_HEADER_BYTES_MAX,
             ),
         };
         for message in messages {
-            if message.priority > limits::PRIORITY_MAX && self.version == MachineVersion::V1 {
+            if message.priority > limits::PRIORITY_MAX && self.rules.has(OldRule::PriorityUpToNine) {
                 let problem = format!("0 to {}, not {}", limits::PRIORITY_MAX, message.priority);
                 return Err(invalid("priority", problem));
             }
@@ -695,9 +695,9 @@ impl Copies {
         }
         let routing_info_of = || RoutingInfo {
             routing_key: (plan.exchange.is_some() || !key.is_empty()).then(|| key.to_owned()),
-            headers: match broker.version {
-                MachineVersion::V1 => headers.clone(),
-                _ => broker.exchanges.kept_headers(headers),
+            headers: match broker.rules.has(OldRule::AllHeadersKept) {
+                true => headers.clone(),
+                false => broker.exchanges.kept_headers(headers),
             },
         };
         let routing_info = self.routing_infos.entry(place);

@@ -6,6 +6,7 @@ use crate::command::{PurgeStates, Settings, SettingsPatch};
 use crate::effect::Effect;
 use crate::exchange::Node;
 use crate::ids::{ConsumerId, Millis, QueueId, QueueName, SessionId};
+use crate::legacy::OldRule;
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement;
@@ -14,7 +15,6 @@ use crate::queue::{Head, Queue, Recipient, State, Totals, invalid};
 use crate::recovery::first_offset;
 use crate::session::Ending;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 impl StateMachine {
     /// Whether a declare with these settings would succeed and change nothing, so that it needs no entry.
@@ -74,7 +74,7 @@ impl StateMachine {
         let mut settings = Settings::default().patched(patch);
         let by_default = self.type_by_default(name.vhost(), patch);
         settings.two_priorities |= by_default == Some(QueueType::Quorum);
-        if self.version >= MachineVersion::V5 {
+        if !self.rules.has(OldRule::QueueTypeNotStored) {
             settings.queue_type = by_default.or(Some(settings.type_of_queue()));
         }
         settings.offset_min = Some(first_offset(self.index)).filter(|it| *it > 0 && settings.is_stream());
@@ -170,7 +170,11 @@ impl StateMachine {
         } = &self.existing_queue(id).head;
         let mut settings = self.under_policies(name.vhost(), name.as_str(), declared);
         let gains_exchange = before.dead_letter_exchange.is_none() && settings.dead_letter_exchange.is_some();
-        if gains_exchange && settings.discard_dead_letters && self.version == MachineVersion::V3 {
+        if gains_exchange
+            && settings.discard_dead_letters
+            && self.rules.has(OldRule::RoutingInfoInRecords)
+            && !self.rules.has(OldRule::EarlyLettersDropped)
+        {
             settings.keys_kept_from = Some(*next_position);
         }
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;

@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use crate::capacity::Reservations;
 use crate::command::Settings;
 use crate::ids::{QueueId, QueueName, UserName, VhostName};
+use crate::legacy::OldRule;
 use crate::limits::ALL_SCHEDULES_BYTES_MAX;
 use crate::outcome::Rejection;
 use crate::queue::Tally;
 use crate::schedule::Schedule;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// None = no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,16 +107,16 @@ impl StateMachine {
     }
 
     fn schedule_bytes(&self, owner: &QuotaOwner) -> u64 {
-        match self.version >= MachineVersion::V4 {
-            true => self.schedules.quota_bytes.of(owner).cast_unsigned(),
-            false => 0,
+        if self.rules.has(OldRule::SchedulesOutsideQuotas) {
+            return 0;
         }
+        self.schedules.quota_bytes.of(owner).cast_unsigned()
     }
 
     /// The byte quotas allow this schedule in place of any of its name. However large a quota is, its owner's schedules
     /// may not take more of the space of all schedules than they leave free.
     pub(crate) fn check_schedule_quotas(&self, schedule: &Schedule) -> Result<(), Rejection> {
-        if self.version < MachineVersion::V4 {
+        if self.rules.has(OldRule::SchedulesOutsideQuotas) {
             return Ok(());
         }
         let before = self.schedules.by_name.get(&schedule.name);
@@ -181,8 +181,8 @@ impl StateMachine {
         for (queue, more) in needs.filter(|(_, more)| more.count > 0 || more.bytes > 0) {
             let head = &self.existing_queue(queue).head;
             // A stream counts only up to its own limit, because its retention removes the rest.
-            let room =
-                (self.existing_queue(queue).stream_room()).filter(|_| self.version >= MachineVersion::V6);
+            let room = (self.existing_queue(queue).stream_room())
+                .filter(|_| !self.rules.has(OldRule::StreamCountsBeyondLimit));
             if room == Some(0) {
                 continue;
             }

@@ -10,6 +10,7 @@ use crate::deadlines::Due;
 use crate::effect::{Effect, Leased};
 use crate::event::Returned;
 use crate::ids::{ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp};
+use crate::legacy::OldRule;
 use crate::limits;
 use crate::link_credit::LinkCredit;
 use crate::outcome::{Outcome, Rejection, Reply};
@@ -20,7 +21,6 @@ use crate::queue::{Recipient, Record, Turn, invalid};
 use crate::shared_credit::SharedCredit;
 use crate::state_machine::StateMachine;
 use crate::timed_out::TimedOut;
-use crate::version::MachineVersion;
 
 /// The epoch of a session that has ended and still has leases to return. It cannot be attached. Attaches count from 1.
 const ENDED_EPOCH: u64 = 0;
@@ -292,9 +292,9 @@ impl StateMachine {
     /// limit, it stays as an orphan that is due in the next entry.
     pub(crate) fn end_session(&mut self, id: SessionId, ending: Ending) {
         let left = limits::RETURNED_PER_ENTRY_MAX.saturating_sub(self.returned);
-        let leases_max = match self.version >= MachineVersion::V4 {
-            true => left.max(limits::RETURNED_PER_SESSION_MIN),
-            false => usize::MAX,
+        let leases_max = match self.rules.has(OldRule::SessionEndsAtOnce) {
+            true => usize::MAX,
+            false => left.max(limits::RETURNED_PER_SESSION_MIN),
         };
         let session = self.sessions.get(id).expect("the caller saw it");
         let SessionHead {
@@ -514,10 +514,18 @@ impl StateMachine {
     }
 
     pub(crate) fn set_credit(&mut self, session: SessionId, consumer: ConsumerId, credit: u32) -> Outcome {
-        check_credit(credit, self.version.credit_max())?;
+        check_credit(credit, self.credit_max())?;
         self.sessions.consumer_mut(session, consumer)?.credit = credit;
         self.refresh_recipient(session, consumer);
         Ok(Reply::Done)
+    }
+
+    /// The highest credit of a subscriber, and of a change of credit.
+    pub(crate) fn credit_max(&self) -> u32 {
+        if self.rules.has(OldRule::SmallCredit) {
+            return limits::CREDIT_MAX;
+        }
+        limits::UNLIMITED_CREDIT
     }
 
     /// Takes a consumer out of its session and its queue; its leases stay.

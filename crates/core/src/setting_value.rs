@@ -35,7 +35,7 @@ pub enum Literal {
 pub(crate) trait Value: Sized {
     /// What [`parse`](Self::parse) takes.
     const EXPECTED: &'static str;
-    /// Machine version 1 hashes these texts.
+    /// The state hash covers these texts under `OldRule::RejectionTextsHashed`.
     fn text(&self) -> String;
     fn parse(given: &Given<'_>) -> Option<Self>;
     /// The inverse of [`parse`](Self::parse).

@@ -216,7 +216,7 @@ settings! {
     unlisted {
         /// All arguments of its AMQP declare, as a JSON object.
         100 declared_arguments: String,
-        /// Under machine version 3: messages before this position came while it had no dead-letter exchange, so their routing keys were not kept.
+        /// Under `OldRule::RoutingInfoInRecords`: messages before this position came while it had no dead-letter exchange, so their routing keys were not kept.
         101 keys_kept_from: u64,
         /// The [placement](crate::placement) that holds its messages. Only the first declare and a move set it.
         102 placement: PlacementName,
@@ -232,7 +232,7 @@ settings! {
         107 seal: crate::placement::Seal,
         /// Set while it takes no messages, because a delete checks that it is empty.
         108 delete_check: crate::placement::DeleteCheck,
-        /// Only the first declare sets it, from machine version 5 on. See [`Settings::type_of_queue`].
+        /// Only the first declare sets it. See [`Settings::type_of_queue`].
         109 queue_type: crate::policy::QueueType,
         /// Of a stream: its next offset is at least this. A recovered root tells it to the shards, which may not have been recovered.
         110 offset_min: u64,

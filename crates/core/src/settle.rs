@@ -9,11 +9,11 @@ use crate::deadlines::Due;
 use crate::effect::DeadReason;
 use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp, Token};
+use crate::legacy::OldRule;
 use crate::limits::{REASON_BYTES_MAX, SETTLEMENTS_MAX};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
 use crate::queue::{Queue, Record, State, check_lease, check_span, invalid};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// Stands for the middle of a shortened reason.
 const ELLIPSIS: &str = " … ";
@@ -104,7 +104,7 @@ impl StateMachine {
                 lease.until = until;
             }
         };
-        if self.version < MachineVersion::V4 {
+        if self.rules.has(OldRule::ExtensionReordersQueues) {
             self.change(queue, position, extend);
         } else {
             // Only the deadline changes. `change` would free a shared credit and take it again, and each visits the whole group.

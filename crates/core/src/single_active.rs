@@ -12,9 +12,9 @@
 //! A queue that was declared with `arguments` also serves gets, as in RabbitMQ, and their leases hold up nobody.
 
 use crate::ids::{ConsumerId, QueueId, QueueName, SessionId};
+use crate::legacy::OldRule;
 use crate::queue::{Holder, Recipient};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 impl StateMachine {
     /// Whether another consumer than this is the active one of a queue.
@@ -36,7 +36,8 @@ impl StateMachine {
     }
 
     pub(crate) fn allows_gets(&self, queue: QueueId) -> bool {
-        self.version >= MachineVersion::V3 && !self.existing_queue(queue).head.settings.arguments.is_empty()
+        !self.rules.has(OldRule::SingleActiveRefusesGets)
+            && !self.existing_queue(queue).head.settings.arguments.is_empty()
     }
 
     /// Whether the active consumer waits for leases of another holder to end.
@@ -87,7 +88,7 @@ impl StateMachine {
         let is_quorum = head.settings.two_priorities && head.settings.is_quorum();
         if is_higher
             && is_quorum
-            && self.version >= MachineVersion::V4
+            && !self.rules.has(OldRule::NoTakeover)
             && let Some(next) = self.existing_queue_mut(queue).standby.remove(&turn)
         {
             self.existing_queue_mut(queue).head.active = Some(next);

@@ -1,6 +1,6 @@
 //! Where the nodes are: their zones, which of them are standbys, and the clusters that this one has superseded.
 //!
-//! The root only records this, from machine version 4 on. The nodes make the members of each Raft group follow it.
+//! The root only records this. The nodes make the members of each Raft group follow it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -62,9 +62,9 @@ pub enum SiteChange {
     EndSwitch(BTreeSet<NodeId>),
     /// One node continues as a new cluster. A restore supersedes none.
     Recovered(Option<Superseded>),
-    /// A shard has been recovered, or a superseded log has been salvaged up to here. From machine version 5 on.
+    /// A shard has been recovered, or a superseded log has been salvaged up to here.
     RecordFork(Fork),
-    /// All copies of a former member have been salvaged. From machine version 5 on.
+    /// All copies of a former member have been salvaged.
     RecordSalvaged(NodeId),
 }
 

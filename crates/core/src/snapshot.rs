@@ -150,7 +150,7 @@ impl StateMachine {
             }
         });
         Snapshot {
-            version: self.version,
+            version: self.rules.version,
             root,
             queues: self
                 .queues

@@ -22,6 +22,7 @@ use crate::fork::Forks;
 use crate::hash::RollingHash;
 use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, Timestamp};
 use crate::leadership::LeadershipStart;
+use crate::legacy::{OldRule, Rules};
 use crate::limits::{
     CHUNKS_REMOVED_PER_ENTRY_MAX, DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE,
 };
@@ -85,7 +86,7 @@ pub struct StateMachine {
     pub(crate) now: Timestamp,
     pub(crate) wall_offset: WallOffset,
     pub(crate) hash: RollingHash,
-    pub(crate) version: MachineVersion,
+    pub(crate) rules: Rules,
     /// Leases granted so far.
     pub(crate) grants: u64,
     /// Attaches so far.
@@ -137,7 +138,7 @@ pub struct StateMachine {
 
     /// The version that the current entry requests; in force after that entry.
     pub(crate) upgrade: Option<MachineVersion>,
-    /// For each content of the current entry, the bytes before its body. None before machine version 5, and between entries.
+    /// For each content of the current entry, the bytes before its body. None between entries.
     pub(crate) properties_bytes: Option<Arc<[u32]>>,
     /// Effects of the current entry; empty between entries.
     pub(crate) effects: Vec<Effect>,
@@ -172,7 +173,7 @@ impl StateMachine {
     /// An empty broker under the newest rules.
     #[must_use]
     pub fn new() -> Self {
-        Self::at(MachineVersion::NEWEST)
+        Self::default()
     }
 
     /// The broker before the first entry of a log. That is under version 1, because only an entry changes the rules.
@@ -185,7 +186,7 @@ impl StateMachine {
     #[must_use]
     pub fn at(version: MachineVersion) -> Self {
         Self {
-            version,
+            rules: Rules { version },
             ..Self::default()
         }
     }
@@ -196,7 +197,7 @@ impl StateMachine {
     ///
     /// As `apply`.
     pub fn apply_batch(&mut self, index: u64, batch: &Batch) -> Applied {
-        if self.version >= MachineVersion::V5 && !batch.contents.is_empty() {
+        if !self.rules.has(OldRule::PropertiesCountAsBody) && !batch.contents.is_empty() {
             self.properties_bytes = Some(batch.properties_lengths().collect());
         }
         let applied = self.apply(batch.meta(index), &batch.requests, &batch.content_lengths());
@@ -257,7 +258,7 @@ impl StateMachine {
             self.sweep_policies();
             self.assign_dirty_queues();
         }
-        let version = self.version;
+        let rules = self.rules;
         if let Some(to) = self.upgrade.take() {
             self.upgrade_to(to);
         }
@@ -276,26 +277,8 @@ impl StateMachine {
             repeated: std::mem::take(&mut self.repeated),
             events: std::mem::take(&mut self.events),
         };
-        self.hash.update(version, &meta, &applied);
+        self.hash.update(rules, &meta, &applied);
         applied
-    }
-
-    fn upgrade_to(&mut self, to: MachineVersion) {
-        let reaches_v4 = self.version < MachineVersion::V4 && to >= MachineVersion::V4;
-        let reaches_v6 = self.version < MachineVersion::V6 && to >= MachineVersion::V6;
-        self.version = self.version.max(to);
-        if reaches_v6 {
-            self.upgrade_streams();
-        }
-        if reaches_v4 {
-            self.exchanges.header_generation = 0;
-            self.add_delay_queues();
-            self.revise_partitioned();
-        }
-        if self.version >= MachineVersion::V3 {
-            self.convert_isolated();
-            self.assign_dirty_queues();
-        }
     }
 
     /// The time of the next deadline. A time in the past means that the last entry could not process all that was due.
@@ -329,7 +312,7 @@ impl StateMachine {
     /// The version that the next entry is applied under.
     #[must_use]
     pub fn machine_version(&self) -> MachineVersion {
-        self.version
+        self.rules.version
     }
 
     /// The state hash, which is equal on brokers that applied the same entries.
@@ -478,7 +461,7 @@ impl StateMachine {
                 priority,
                 exclusive,
             } => {
-                let pauses_on_expiry = lease.is_some() && self.version >= MachineVersion::V6;
+                let pauses_on_expiry = lease.is_some() && !self.rules.has(OldRule::SubscriberNotPaused);
                 let lease = lease.unwrap_or(SESSION_LEASE).clamp(LEASE_MIN, SESSION_LEASE);
                 let asked = ConsumerOptions {
                     credit: *credit,
@@ -488,7 +471,7 @@ impl StateMachine {
                     exclusive: *exclusive,
                     pauses_on_expiry,
                 };
-                check_credit(*credit, self.version.credit_max())?;
+                check_credit(*credit, self.credit_max())?;
                 let leases_from = self.queue_named(queue).filter(|_| *credit > 0);
                 leases_from.map_or(Ok(()), |id| self.check_leasable(id))?;
                 self.consume(*session, *consumer, queue, &asked)

@@ -1,4 +1,4 @@
-//! Consumers whose leases expire, from machine version 5 on.
+//! Consumers whose leases expire.
 //!
 //! A hung worker would otherwise get every message until its attempts are used up. A consumer is *timed out* from the expiry of one of
 //! its leases until it settles a lease, current or expired. A release does not count, because nodes and client libraries release
@@ -8,7 +8,7 @@
 //! one lease and then for twice as long as before, up to [`TIMEOUT_PAUSE_MAX`]. It is not stopped for good, because a worker may let a
 //! lease expire to have the message retried.
 //!
-//! From machine version 6 on, each expiry also pauses a [subscriber](crate::command::Command::Subscribe) that has a timeout, in any
+//! Each expiry also pauses a [subscriber](crate::command::Command::Subscribe) that has a timeout, in any
 //! queue. Its node stops it until its client settles. If it got the expired messages again before that, the node would have to release
 //! them, which counts a delivery and lets later messages overtake them. The pause ends by itself, because a lease may expire that the
 //! client has never seen.
@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 use crate::command::Verdict;
 use crate::deadlines::Due;
 use crate::ids::{ConsumerId, Millis, QueueId, SessionId, Timestamp, Token};
+use crate::legacy::OldRule;
 use crate::limits::{EXPIRED_GRANTS_MAX, SUBSCRIBER_PAUSE, TIMEOUT_PAUSE_MAX};
 use crate::session::Consumer;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// The state of a timed-out consumer. Persisted in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,10 +78,12 @@ impl StateMachine {
         let attempts_max = self.existing_queue(queue).head.settings.deliveries_max;
         let is_last_attempt = attempts_max != 0 && record.attempt() >= attempts_max;
         let consumer = self.sessions.by_id[&session].consumers.get(&id);
-        let Some(consumer) = consumer.filter(|it| it.queue == queue && self.version >= MachineVersion::V5)
-        else {
+        let Some(consumer) = consumer.filter(|consumer| consumer.queue == queue) else {
             return;
         };
+        if self.rules.has(OldRule::TimedOutKeepsCredit) {
+            return;
+        }
         let lease_span = consumer
             .lease
             .unwrap_or(self.existing_queue(queue).head.settings.lease);

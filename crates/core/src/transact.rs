@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use crate::capacity::{Evictions, Reservations};
 use crate::command::{Command, Publish, Settlement, Verdict};
 use crate::ids::QueueId;
+use crate::legacy::{OldRule, Rules};
 use crate::limits::{
     PUBLISH_MESSAGES_MAX, ROUTES_PER_PUBLISH_MAX, SETTLEMENTS_MAX, TRANSACTION_MESSAGES_MAX,
     TRANSACTION_ROUTES_MAX, TRANSACTION_SETTLEMENTS_MAX,
@@ -18,7 +19,6 @@ use crate::outcome::{Outcome, Published, Rejection, Reply, Settled};
 use crate::publish::Plan;
 use crate::queue::{Tally, invalid};
 use crate::state_machine::{Contents, StateMachine};
-use crate::version::MachineVersion;
 
 /// What a transaction will do.
 #[derive(Default)]
@@ -49,7 +49,7 @@ impl StateMachine {
         publishes: &[Publish],
         contents: Contents<'_>,
     ) -> Outcome {
-        check_sizes(settlements, publishes, self.version)?;
+        check_sizes(settlements, publishes, self.rules)?;
         self.measure_quotas();
         let mut planned = Planned {
             settlements: Vec::with_capacity(settlements.len()),
@@ -154,17 +154,13 @@ impl StateMachine {
     }
 }
 
-fn check_sizes(
-    settlements: &[Settlement],
-    publishes: &[Publish],
-    version: MachineVersion,
-) -> Result<(), Rejection> {
+fn check_sizes(settlements: &[Settlement], publishes: &[Publish], rules: Rules) -> Result<(), Rejection> {
     if settlements.is_empty() && publishes.is_empty() {
         return Err(invalid("transaction", "it does nothing".to_owned()));
     }
-    let (settlements_max, messages_max) = match version >= MachineVersion::V6 {
-        true => (TRANSACTION_SETTLEMENTS_MAX, TRANSACTION_MESSAGES_MAX),
-        false => (SETTLEMENTS_MAX, PUBLISH_MESSAGES_MAX),
+    let (settlements_max, messages_max) = match rules.has(OldRule::SmallTransactions) {
+        true => (SETTLEMENTS_MAX, PUBLISH_MESSAGES_MAX),
+        false => (TRANSACTION_SETTLEMENTS_MAX, TRANSACTION_MESSAGES_MAX),
     };
     if settlements.len() > settlements_max {
         let problem = format!("at most {settlements_max}, not {}", settlements.len());

@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use crate::access::check_count;
 use crate::command::SettingsPatch;
 use crate::ids::{ExchangeName, QueueName, VhostName};
+use crate::legacy::OldRule;
 use crate::limits::VHOSTS_MAX;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::policy::QueueType;
 use crate::queue::invalid;
 use crate::quota::QuotaOwner;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
-/// The global parameter that is the default queue type of the vhosts without one of their own, from machine version 5 on.
+/// The global parameter that is the default queue type of the vhosts without one of their own.
 pub const DEFAULT_QUEUE_TYPE: &str = "default_queue_type";
 
 /// The properties of a vhost. Persisted.
@@ -59,7 +59,7 @@ impl StateMachine {
     #[must_use]
     pub fn default_queue_type(&self, vhost: &str) -> Option<QueueType> {
         let global = self.access.parameters.get(DEFAULT_QUEUE_TYPE);
-        let global = global.filter(|_| self.version >= MachineVersion::V5);
+        let global = global.filter(|_| !self.rules.has(OldRule::NoGlobalQueueType));
         let is_global = |it: &QueueType| global.is_some_and(|json| *json == format!("\"{}\"", it.name()));
         let own = self.vhost_info(vhost).and_then(|info| info.default_queue_type);
         own.or_else(|| [QueueType::Quorum, QueueType::Stream].into_iter().find(is_global))

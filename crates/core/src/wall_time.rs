@@ -8,10 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Change;
 use crate::ids::{QueueId, Timestamp};
+use crate::legacy::OldRule;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Queue, State};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// By how many milliseconds wall time is ahead of cluster time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ pub(crate) fn shifted(time: Timestamp, ms: i64) -> Timestamp {
 }
 
 impl StateMachine {
-    /// The offset of wall time. It is 0 before machine version 4.
+    /// The offset of wall time.
     #[must_use]
     pub fn wall_offset(&self) -> WallOffset {
         self.wall_offset
@@ -77,7 +77,7 @@ impl StateMachine {
     /// Whether a change of the offset has to wait for the end of a move, which converts its times with the offset.
     #[must_use]
     pub fn is_wall_offset_fixed(&self) -> bool {
-        self.version >= MachineVersion::V6 && self.takes_part_in_move()
+        !self.rules.has(OldRule::MoveIgnoresClockSteps) && self.takes_part_in_move()
     }
 
     /// Visits every schedule, and every message that has a delivery time.
@@ -108,7 +108,7 @@ impl StateMachine {
         delayed_until: Timestamp,
     ) {
         if at != Timestamp(0)
-            && self.version >= MachineVersion::V4
+            && !self.rules.has(OldRule::NoDeliveryTimes)
             && (self.existing_queue(queue).records.get(position))
                 .is_some_and(|it| matches!(it.state, State::Delayed { .. }))
         {

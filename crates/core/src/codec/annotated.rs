@@ -1,6 +1,6 @@
 //! Encodes a message's dead-letter history and its annotations as one field.
 //!
-//! The shapes of machine version 5 have an `Option` of the history there. Postcard encodes that as the variants 0 and 1 of an enum, so a
+//! The released shapes have an `Option` of the history there. Postcard encodes that as the variants 0 and 1 of an enum, so a
 //! message without annotations keeps its bytes.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -22,7 +22,6 @@ pub(crate) struct AnnotatedHistory {
 enum Stored<H, A> {
     Neither,
     History(H),
-    /// From machine version 6 on.
     Annotated(Option<H>, A),
 }
 

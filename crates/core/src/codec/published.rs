@@ -1,4 +1,4 @@
-//! The encoding of [`Published`], whose shape is that of machine version 1.
+//! The encoding of [`Published`], whose shape is frozen.
 //!
 //! Its replacements follow its duplicates in one list, each with the number of messages added to its place.
 

@@ -1,4 +1,4 @@
-//! Settings from machine version 2 on: a map from a field's tag to its value.
+//! The encoding of settings: a map from a field's tag to its value.
 //!
 //! A field at its default value is omitted. A new setting therefore changes no existing bytes, and an older node can
 //! read any settings that do not use it. A tag is never reused, and a default never changes.

@@ -44,7 +44,7 @@ pub enum Target {
     /// As `Import`, for messages that a node has read from a [stream](crate::stream) or a history. No client supplies their
     /// contents, so it needs only the permission to write.
     Replay(QueueName),
-    /// As `Replay`, with what the messages had besides their contents. From machine version 6 on.
+    /// As `Replay`, with what the messages had besides their contents.
     Replayed {
         /// The queue that gets them.
         queue: QueueName,

@@ -1,6 +1,6 @@
 //! The dead letters of a queue that wait for their targets, and the order in which they are retried.
 //!
-//! From machine version 5 on, those that wait for the same full queue form a line. Only the first of each line is retried, so a full
+//! Those that wait for the same full queue form a line. Only the first of each line is retried, so a full
 //! target costs one attempt per retry and holds up only its own dead letters.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Dead letters that wait for their targets outlive their queue, from machine version 4 on.
+//! Dead letters that wait for their targets outlive their queue.
 //!
 //! A queue that ends with a backlog becomes a *backlog queue*: it loses its other messages, consumers and bindings, and gets
 //! a new name, so that the old one is free. It drops a dead letter that no capacity would help, and is deleted when it is
@@ -12,9 +12,9 @@ use crate::command::{BACKLOG_QUEUE_PREFIX, Destination, Settings};
 use crate::effect::DeadReason;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName};
+use crate::legacy::OldRule;
 use crate::queue::{Head, State};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 impl Settings {
     /// Whether the queue holds the waiting dead letters of a deleted queue.
@@ -59,7 +59,7 @@ impl StateMachine {
         let (waiting, Head { name, settings, .. }) = (queue.backlog.len() as u64, &queue.head);
         let may_have_backlog =
             waiting > 0 || settings.placement.is_some() && settings.has_dead_letter_target();
-        if !may_have_backlog || self.version < MachineVersion::V4 || settings.is_backlog_queue() {
+        if !may_have_backlog || self.rules.has(OldRule::BacklogEndsWithQueue) || settings.is_backlog_queue() {
             self.remove_queue(id);
             return 0;
         }

@@ -1,4 +1,4 @@
-//! Limits on the copies that a dead-letter exchange makes, from machine version 4 on.
+//! Limits on the copies that a dead-letter exchange makes.
 //!
 //! No publisher waits for such copies, so the refusal of publishes does not stop them. A dead letter that only changes its
 //! queue always goes on. One that adds bytes past a limit goes on while its owner's bytes are at most a [`Ceiling`], and

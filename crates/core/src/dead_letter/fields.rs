@@ -1,4 +1,4 @@
-//! The routing key and headers that queued messages keep in memory for a dead-letter exchange, from machine version 4 on.
+//! The routing key and headers that queued messages keep in memory for a dead-letter exchange.
 //!
 //! They are a cache of the stored content. A message keeps only the headers that some binding names, and equal fields are
 //! shared. A queue keeps a limited number of different ones. When a route needs fields that are not kept, the leader

@@ -1,4 +1,4 @@
-//! Dead letters whose route names a queue or an exchange that their shard does not have, from machine version 6 on.
+//! Dead letters whose route names a queue or an exchange that their shard does not have.
 //!
 //! A shard cannot tell a target in another placement from one that does not exist. So such a dead letter waits as an
 //! [unread](super::unread) one, and the shard's leader looks the names up in the root. The dead letter goes on without a
@@ -14,9 +14,9 @@ use super::{Blocked, StoredFields};
 use crate::command::Destination;
 use crate::exchange::Routed;
 use crate::ids::QueueId;
+use crate::legacy::OldRule;
 use crate::queue::{Queue, State};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// What the root knows of some names: the id of each, or None if it does not exist. A name that is left out is unknown.
 pub type Locations = BTreeMap<Destination, Option<QueueId>>;
@@ -72,7 +72,7 @@ impl StateMachine {
     #[inline]
     pub(crate) fn locates_targets(&self) -> bool {
         self.shard_role.is_some()
-            && self.version >= MachineVersion::V6
+            && !self.rules.has(OldRule::LetterTargetsNotLocated)
             && !mutant!("dead-letter-skips-other-placement")
     }
 

@@ -7,7 +7,7 @@
 //!
 //! If a target is full or missing, or no binding matches, the dead letter stays in the dead set as *backlog*. The
 //! broker retries the backlog every [`BACKLOG_RETRY`], in position order. A dead letter whose target is full holds up
-//! only those for the same target; before machine version 5, it holds up all. One that is unroutable, or too large even for an
+//! only those for the same target. One that is unroutable, or too large even for an
 //! empty target, holds up none. So no message is lost and no limit is exceeded.
 //!
 //! A dead letter whose route names a target in another placement waits too, also if its other targets could take it
@@ -45,11 +45,11 @@ use crate::effect::{DeadLetter, DeadReason};
 use crate::event::Change;
 use crate::exchange::{ExchangeId, Flow, Headers, Keys, NO_HEADERS, Routed};
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
+use crate::legacy::OldRule;
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::outcome::RemovalReason;
 use crate::queue::{Queue, Record, State, Tally};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 use crate::work::STEPS_PER_COPY;
 
 /// The next retry of a queue's backlog. Persisted in its head.
@@ -126,7 +126,7 @@ impl StateMachine {
     ) {
         let settings = &self.existing_queue(queue).head.settings;
         // Its own routing key, which was not kept, might have had a route.
-        let lacks_key = self.version < MachineVersion::V4
+        let lacks_key = self.rules.has(OldRule::RoutingInfoInRecords)
             && settings.dead_letter_exchange.is_some()
             && settings.dead_letter_routing_key.is_none()
             && Some(position) < settings.keys_kept_from;
@@ -196,7 +196,7 @@ impl StateMachine {
     ) -> Result<DeadLetterRoute, Blocked> {
         let (mut routed, letter) = (Routed::default(), self.record(queue, position));
         let found = self.route_letter(queue, letter, fields.as_deref(), reason, &mut routed);
-        if self.version > MachineVersion::V1 {
+        if !self.rules.has(OldRule::LetterRoutingUncounted) {
             self.copies += routed.steps / STEPS_PER_COPY;
         }
         let Routed {
@@ -248,11 +248,12 @@ impl StateMachine {
         let bytes = letter.content_bytes;
         let full_target = queues.iter().copied().find(full);
         if full_target.is_some()
-            || self.version >= MachineVersion::V4 && self.exceeds_copy_limits(queue, &queues, bytes)
+            || !self.rules.has(OldRule::LettersIgnoreCopyLimits)
+                && self.exceeds_copy_limits(queue, &queues, bytes)
         {
             let target = full_target.or(queues.first().copied());
             return Err(Blocked::TargetFull(
-                target.filter(|_| self.version >= MachineVersion::V5),
+                target.filter(|_| !self.rules.has(OldRule::FullTargetBlocksAll)),
             ));
         }
         check_absent(&missing, locations)?;
@@ -296,7 +297,7 @@ impl StateMachine {
             let published = self.published(letter, fields);
             let headers = Headers {
                 values: &self.letter_headers(letter, &published, &queue.head, reason),
-                shortened: self.version > MachineVersion::V1,
+                shortened: !self.rules.has(OldRule::AllHeadersKept),
             };
             let changed_key = queue.changed_key(letter);
             let keys = match changed_key {
@@ -309,7 +310,7 @@ impl StateMachine {
             self.route(*exchange, keys, headers, routed);
             let lacks_key = routed.has_read_key && changed_key.is_none() && fields.is_none();
             let lacks_headers = routed.has_read_headers && !self.exchanges.has_all_headers(fields);
-            if self.version >= MachineVersion::V4 && (lacks_key || lacks_headers) {
+            if (lacks_key || lacks_headers) && !self.rules.has(OldRule::RoutingInfoInRecords) {
                 return Err(Blocked::Unread);
             }
             // It keeps its place until bindings are removed, and costs one search at each retry.
@@ -323,9 +324,9 @@ impl StateMachine {
         Ok(())
     }
 
-    /// What is known of how a message was published. Machine version 4 ignores the incomplete headers of earlier ones.
+    /// What is known of how a message was published. The incomplete headers of `OldRule::RoutingInfoInRecords` count only under that rule.
     fn published<'a>(&self, letter: &'a Record, fields: Option<&'a Fields>) -> AsPublished<'a> {
-        // Those versions kept the keys of `BCC` only here.
+        // That rule kept the keys of `BCC` only here.
         let extra_keys = letter.history().map_or(&[][..], |history| &history.extra_keys);
         match fields {
             Some(fields) => AsPublished {
@@ -341,7 +342,7 @@ impl StateMachine {
             None => {
                 let info = letter
                     .routing_info()
-                    .filter(|_| self.version < MachineVersion::V4);
+                    .filter(|_| self.rules.has(OldRule::RoutingInfoInRecords));
                 AsPublished {
                     exchange: letter.extra.as_ref().and_then(|extra| extra.exchange.as_ref()),
                     routing_key: info.and_then(|info| info.routing_key.as_deref()),
@@ -391,7 +392,7 @@ impl StateMachine {
             if settings.dead_letter_history {
                 letter
                     .history_mut()
-                    .add_death(&from, settings, reason, self.now, self.version);
+                    .add_death(&from, settings, reason, self.now, self.rules);
             }
             if settings.allows_cycle(reason) {
                 letter.extra_mut().deaths.clear();
@@ -578,7 +579,7 @@ pub(crate) struct AsPublished<'a> {
     pub(crate) headers: &'a BTreeMap<String, String>,
 }
 
-/// Before machine version 4: the routing key and headers of a message whose queue had a dead-letter exchange at its publish.
+/// Under `OldRule::RoutingInfoInRecords`: the routing key and headers of a message whose queue had a dead-letter exchange at its publish.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoutingInfo {
     /// None = the name of its queue.

@@ -1,4 +1,4 @@
-//! Queues that replace by dedup id, from machine version 6 on.
+//! Queues that replace by dedup id.
 //!
 //! A publish removes the waiting messages with its dedup id, and takes the position of a ready one with its priority and group.
 //! A leased message stays, and gets a *successor*. That also ends its TTL, so every path that returns a lease removes it. A

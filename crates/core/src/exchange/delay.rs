@@ -1,4 +1,4 @@
-//! Exchanges of type `x-delayed-message`, which route a message when its delay ends, from machine version 4 on.
+//! Exchanges of type `x-delayed-message`, which route a message when its delay ends.
 //!
 //! Until then the message is in the exchange's *delay queue*, whose dead-letter exchange is that exchange. It leaves as a
 //! dead letter would, and arrives like a message that was moved. The delay queue outlives its exchange while it may hold
@@ -11,10 +11,10 @@ use crate::capacity::Evictions;
 use crate::command::{DELAY_QUEUE_PREFIX, ExchangeSettings, Settings};
 use crate::effect::DeadReason;
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName};
+use crate::legacy::OldRule;
 use crate::outcome::Rejection;
 use crate::queue::invalid;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 impl ExchangeSettings {
     /// Whether it was declared with the type `x-delayed-message`.
@@ -32,13 +32,13 @@ pub fn names_delayed_type(declared_arguments: Option<&str>) -> bool {
 
 impl StateMachine {
     /// Gives a new exchange its delay queue, if its type has one. It takes over the one that a predecessor has left.
-    pub(super) fn add_delay_queue(
+    pub(crate) fn add_delay_queue(
         &mut self,
         id: ExchangeId,
         exchange: &ExchangeName,
         settings: &mut ExchangeSettings,
     ) -> Result<(), Rejection> {
-        if self.version < MachineVersion::V4 || !settings.is_delaying() {
+        if !settings.is_delaying() || self.rules.has(OldRule::DelayedExchangeRoutesAtOnce) {
             return Ok(());
         }
         let name = delay_queue_name(exchange);
@@ -67,19 +67,6 @@ impl StateMachine {
         }
         settings.delay_queue = Some(name);
         Ok(())
-    }
-
-    /// At the upgrade to machine version 4. An exchange that cannot have one goes on routing at the publish.
-    pub(crate) fn add_delay_queues(&mut self) {
-        let delaying = self.exchanges.by_id.values().map(|exchange| &exchange.head);
-        for mut head in Vec::from_iter(delaying.filter(|head| head.settings.is_delaying()).cloned()) {
-            if self
-                .add_delay_queue(head.id, &head.name, &mut head.settings)
-                .is_ok()
-            {
-                self.configure_exchange(head.id, head.settings.declared().into_owned());
-            }
-        }
     }
 
     /// Sends a message whose delay has ended through the exchange.

@@ -60,7 +60,7 @@ impl Exchanges {
             .collect()
     }
 
-    /// The headers that a message keeps under machine versions 2 and 3: first those that some binding matches on, then the
+    /// The headers that a message keeps under `OldRule::RoutingInfoInRecords`: first those that some binding matches on, then the
     /// shortest.
     pub(crate) fn kept_headers(&self, headers: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let bytes = |name: &str, value: &str| name.len() + value.len() + KEPT_HEADER_OVERHEAD;

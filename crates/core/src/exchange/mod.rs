@@ -50,7 +50,7 @@ pub(crate) struct Exchanges {
     pub(crate) bindings: usize,
     /// Index: how many bindings and exchanges route by a header of each name.
     pub(crate) header_names: BTreeMap<String, usize>,
-    /// How often a name was added to those since machine version 4 is in force.
+    /// How often a name was added to those since `OldRule::RoutingInfoInRecords` has ended.
     pub(crate) header_generation: u64,
     /// The `auto_delete` exchanges that the current command has left without a binding.
     pub(crate) unused: Vec<ExchangeId>,

@@ -6,9 +6,9 @@ use std::ops::Bound;
 use super::{ExchangeId, Headers, Node};
 use crate::command::{Destination, ExchangeKind, NewMessage, Publish};
 use crate::ids::{ExchangeName, QueueId, QueueName};
+use crate::legacy::OldRule;
 use crate::limits::ROUTE_STEPS_MAX;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 use crate::work::STEPS_PER_BINDING;
 
 /// Of a message without labels.
@@ -66,9 +66,9 @@ impl StateMachine {
         routed.is_cut_short = false;
         let mut seen = BTreeSet::from([exchange]);
         let mut ahead = vec![exchange];
-        let steps_max = match self.version >= MachineVersion::V4 {
-            true => routed.steps + ROUTE_STEPS_MAX,
-            false => usize::MAX,
+        let steps_max = match self.rules.has(OldRule::RouteStepsUnlimited) {
+            true => usize::MAX,
+            false => routed.steps + ROUTE_STEPS_MAX,
         };
         while let Some(id) = ahead.pop() {
             let exchange = self.exchanges.existing(id);
@@ -166,7 +166,8 @@ impl StateMachine {
             (&routing_fields.routing_key, &routing_fields.headers)
         });
         let shortened = false;
-        routed.is_delayed = self.version >= MachineVersion::V4 && self.due(message).is_some();
+        routed.is_delayed =
+            !self.rules.has(OldRule::DelayedExchangeRoutesAtOnce) && self.due(message).is_some();
         self.route(
             exchange,
             Keys { own, extra },

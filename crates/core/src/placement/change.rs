@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::{DeleteCheckStep, MoveStep, Placement, REPLICAS_DEFAULT, ROOT, Replica, ShardRecord};
 use crate::command::Destination;
 use crate::ids::{NodeId, PlacementName, QueueName, ShardId, VhostName};
+use crate::legacy::OldRule;
 use crate::limits::{PARTITIONS_MAX, REPLICAS_PER_NODE_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// A change to the placements. Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,13 +61,13 @@ pub enum PlacementChange {
     Drain(NodeId, bool),
     /// Starts or ends a rebalance.
     Rebalance(bool),
-    /// Replaces the shards that have no leader. From machine version 4 on.
+    /// Replaces the shards that have no leader.
     SetUnavailable(BTreeSet<ShardId>),
-    /// Starts a shard again on this node, unless it has been ready and so may have messages. From machine version 4 on.
+    /// Starts a shard again on this node, unless it has been ready and so may have messages.
     Restart(ShardId, NodeId),
-    /// A step of a move of queues and exchanges. From machine version 4 on.
+    /// A step of a move of queues and exchanges.
     Move(MoveStep),
-    /// [`Create`](Self::Create) with a number of replicas, which an existing placement must have too. From machine version 4 on.
+    /// [`Create`](Self::Create) with a number of replicas, which an existing placement must have too.
     CreateReplicated {
         /// Its name.
         name: PlacementName,
@@ -76,7 +76,7 @@ pub enum PlacementChange {
         /// Of each shard.
         replicas: u8,
     },
-    /// A step of a delete with `if_empty`. From machine version 5 on.
+    /// A step of a delete with `if_empty`.
     DeleteCheck(QueueName, DeleteCheckStep),
 }
 
@@ -107,8 +107,8 @@ impl StateMachine {
             }
             PlacementChange::Assign(shard, nodes) => {
                 let drops_old = mutant!("switch-drops-replicas") && self.sites.switching_to.is_some();
-                let may_choose_founder = self.version >= MachineVersion::V4;
-                let protects_recovery = self.version >= MachineVersion::V5;
+                let may_choose_founder = !self.rules.has(OldRule::FounderNotChosen);
+                let protects_recovery = !self.rules.has(OldRule::RecoveringShardReassigned);
                 let record = self.shard_record(*shard)?;
                 // It was planned before the recovery, and its first node would start the shard empty.
                 if protects_recovery && record.is_recovering && record.is_ready {
@@ -308,7 +308,7 @@ impl StateMachine {
         }
         self.placements.by_name.remove(name);
         self.placements.shards.retain(|_, shard| shard.placement != *name);
-        if self.version >= MachineVersion::V4 {
+        if !self.rules.has(OldRule::PlacementDeleteUnannounced) {
             self.moves.regrouped_at = self.index;
         }
         Ok(())

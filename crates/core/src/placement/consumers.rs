@@ -1,5 +1,4 @@
-//! Carries the order of a queue's consumers, its single active consumer and their timeouts through a move, from machine
-//! version 6 on.
+//! Carries the order of a queue's consumers, its single active consumer and their timeouts through a move.
 //!
 //! A copy creates no consumer, because one that is cancelled during the move would stay in the target for good. Each node
 //! subscribes its consumers in the target after the switch, in no particular order. So the target keeps their state for

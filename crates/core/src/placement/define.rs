@@ -14,12 +14,12 @@ use super::{PARTITION_BITS, Placement, Seal};
 use crate::command::{Binding, DEFAULT_EXCHANGE, ExchangeKind, ExchangeSettings, LettersOf, Settings};
 use crate::exchange::{ExchangeId, Head as ExchangeHead, Node};
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName, ShardId};
+use crate::legacy::OldRule;
 use crate::limits::{DEFINITIONS_PER_ENTRY_MAX, RATE_PERIOD_MAX};
 use crate::outcome::{Outcome, Reply};
 use crate::queue::invalid;
 use crate::rate_limit::Rate;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// What a shard should have, as of one revision of its placement.
 #[derive(Clone, Debug, Default)]
@@ -73,7 +73,7 @@ pub(crate) struct ShardRole {
     defines: u64,
     /// Its placement has further partitions.
     pub(crate) is_one_of_several: bool,
-    /// The revision of its last [`Define`], unless that was complete. Since machine version 4, in a frame of its own.
+    /// The revision of its last [`Define`], unless that was complete. It has a frame of its own.
     #[serde(skip)]
     pub(crate) partial_revision: Option<u64>,
 }
@@ -170,7 +170,7 @@ impl StateMachine {
         // The shares add up to the limit. None is zero, which would mean no limit.
         let share = |limit: u64| (limit / count + u64::from(partition < limit % count)).max(limit.min(1));
         let length = |limit| {
-            if self.version < MachineVersion::V4 {
+            if self.rules.has(OldRule::LengthLimitsDivided) {
                 share(limit)
             } else {
                 limit
@@ -358,7 +358,7 @@ impl StateMachine {
             role.revision = define.revision;
         }
         role.partial_revision =
-            (!define.is_complete && self.version >= MachineVersion::V4).then_some(define.revision);
+            (!define.is_complete && !self.rules.has(OldRule::NoPartialRevision)).then_some(define.revision);
         self.requests.accept_unknown_clients();
         // A queue that was drained in the root and declared again here goes on with higher fences.
         let rounds = (self.grants.max(define.root_grants) >> PARTITION_BITS) + 1;

@@ -1,4 +1,4 @@
-//! Delete checks, which let the root delete a placed queue only if it is empty. From machine version 5 on.
+//! Delete checks, which let the root delete a placed queue only if it is empty.
 //!
 //! The root cannot see into its shards. So a node begins a check, during which every partition refuses new messages. It counts the
 //! messages, and records that there are none. Only then does the root accept a delete with `if_empty`. The root's leader ends a

@@ -1,4 +1,4 @@
-//! Verifies the copy of a move before its switch, from machine version 6 on.
+//! Verifies the copy of a move before its switch.
 //!
 //! Each source and each target reports the counters that it keeps for its queues anyway. They do not depend on what the
 //! copy has read or written, so a page that was skipped, repeated or lost with a replica shows as a difference.

@@ -8,9 +8,9 @@ use super::ROOT;
 use crate::command::{DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, REPLY_TO, Settings};
 use crate::exchange::Node;
 use crate::ids::{PlacementName, QueueName, VhostName};
+use crate::legacy::OldRule;
 use crate::outcome::Rejection;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// A link between an existing queue or exchange and one that is being declared or changed.
 pub(super) struct Link {
@@ -100,7 +100,7 @@ impl StateMachine {
         let sources = self.placement_index.sources_of(new.clone());
         sources.filter_map(|other| {
             let role = match other {
-                Node::Queue(_) if self.version < MachineVersion::V4 => return None,
+                Node::Queue(_) if self.rules.has(OldRule::PlacementIgnoresLinks) => return None,
                 Node::Queue(_) => "its dead-letter source",
                 Node::Exchange(_) => "its source exchange",
             };

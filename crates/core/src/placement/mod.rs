@@ -333,19 +333,6 @@ impl StateMachine {
         Some(placement.revision)
     }
 
-    /// At the upgrade to machine version 4, which defines the limits of partitions differently.
-    pub(crate) fn revise_partitioned(&mut self) {
-        for placement in self
-            .placements
-            .by_name
-            .values_mut()
-            .filter(|it| it.shards.len() > 1)
-        {
-            placement.revision += 1;
-            self.placements.changed_at = self.index;
-        }
-    }
-
     /// Builds the indexes of placed queues and exchanges after a restore.
     pub(crate) fn index_placements(&mut self) {
         self.placement_index = self.recount_placement_index();

@@ -14,10 +14,10 @@ use crate::command::Binding;
 use crate::dedup::Window;
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{Millis, PlacementName, QueueId, SessionId, ShardId, Timestamp, VhostName};
+use crate::legacy::OldRule;
 use crate::outcome::Rejection;
 use crate::queue::{Recipient, invalid};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// What chose the placement of a queue or an exchange, unless its declare did. Persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,7 +144,7 @@ pub enum MoveStep {
         /// A random number.
         copy: u64,
     },
-    /// Commits the move, if this is its current copy. From machine version 6 on, nodes propose
+    /// Commits the move, if this is its current copy. Nodes propose
     /// [`VerifiedSwitch`](Self::VerifiedSwitch) instead.
     Switch {
         /// As it was started.
@@ -159,9 +159,9 @@ pub enum MoveStep {
         /// For the operator.
         reason: String,
     },
-    /// [`Begin`](Self::Begin) with a [`Move::pause_max`]. From machine version 5 on.
+    /// [`Begin`](Self::Begin) with a [`Move::pause_max`].
     BeginWithin(MoveRequest, Millis),
-    /// [`Switch`](Self::Switch) to a copy that [has been verified](super::Copier::conclusion). From machine version 6 on.
+    /// [`Switch`](Self::Switch) to a copy that [has been verified](super::Copier::conclusion).
     VerifiedSwitch {
         /// As it was started.
         copy: u64,
@@ -250,7 +250,7 @@ impl StateMachine {
     /// Why the running move must be undone, if one of its shards is being recovered. That shard may lose a part of the
     /// copy.
     pub(super) fn recovery_in_move(&self) -> Option<String> {
-        if self.version < MachineVersion::V6 {
+        if self.rules.has(OldRule::MoveIgnoresRecovery) {
             return None;
         }
         let is_recovering = |shard: &ShardId| {
@@ -333,7 +333,8 @@ impl StateMachine {
             let settings = &self.exchanges.existing(*id).head.settings;
             settings.dedup_window != Millis(0) || settings.placement.is_some()
         };
-        let copies_exchange = self.version >= MachineVersion::V6 && begun.exchanges.iter().any(has_state);
+        let copies_exchange =
+            !self.rules.has(OldRule::MoveSkipsExchanges) && begun.exchanges.iter().any(has_state);
         match begun.queues.is_empty() && !copies_exchange {
             true => self.switch(begun, &[]),
             false => self.seal_members(begun),
@@ -349,7 +350,9 @@ impl StateMachine {
         source: Node,
         to: Node,
     ) -> Result<(), Rejection> {
-        if self.version < MachineVersion::V4 || self.placement_of_node(source) == self.placement_of_node(to) {
+        if self.rules.has(OldRule::PlacementIgnoresLinks)
+            || self.placement_of_node(source) == self.placement_of_node(to)
+        {
             return Ok(());
         }
         let vhost = VhostName::new(binding.source.vhost()).expect("it was checked with the name");
@@ -477,7 +480,7 @@ impl StateMachine {
         );
         self.moves.current = Some(current);
         // The move may have only exchanges.
-        self.moves.has_sealed |= self.version >= MachineVersion::V6;
+        self.moves.has_sealed |= !self.rules.has(OldRule::MoveSkipsExchanges);
         for node in members {
             self.revise(self.placement_of_node(node).cloned().as_ref(), node);
             if let Node::Queue(id) = node {
@@ -610,7 +613,7 @@ impl StateMachine {
     /// The shards of a placed exchange have its dedup ids. Those in the root would be outdated when it comes back.
     fn discard_window_if_placed(&mut self, id: ExchangeId) {
         let exchange = self.exchanges.existing(id);
-        if self.version >= MachineVersion::V6 && exchange.head.settings.placement.is_some() {
+        if !self.rules.has(OldRule::MoveSkipsExchanges) && exchange.head.settings.placement.is_some() {
             let mut window = Window::default();
             self.change_exchange_window(id, |exchange| window = std::mem::take(&mut exchange.dedup));
             self.garbage.push(Box::new(window));

@@ -8,11 +8,11 @@ use super::{PlacedBy, ROOT};
 use crate::command::{Binding, DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, Settings};
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName};
+use crate::legacy::OldRule;
 use crate::outcome::Rejection;
 use crate::policy::{Policies, Policy};
 use crate::queue::invalid;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 impl Policy {
     /// The placements that it gives to new queues and exchanges.
@@ -66,12 +66,12 @@ impl StateMachine {
         link: Option<Link>,
     ) -> Result<(Option<PlacementName>, Option<PlacedBy>), Rejection> {
         // The link exists only once the policy has been applied, and then nothing checks it.
-        if self.version >= MachineVersion::V6 && self.is_target_of_unapplied_policy(own) {
+        if !self.rules.has(OldRule::DeclareIgnoresSweep) && self.is_target_of_unapplied_policy(own) {
             return Err(Rejection::REROUTE);
         }
         let links = Vec::from_iter(link.into_iter().chain(self.links_to(own)));
         let is_free = asked.is_none() && !own.is_fixed_in_root();
-        let follows = is_free && self.version >= MachineVersion::V4;
+        let follows = is_free && !self.rules.has(OldRule::PlacementIgnoresLinks);
         let mut placed_by = follows.then_some(PlacedBy::Default);
         let placement = match links.first().map(|link| link.other) {
             Some(other) if follows => self.placement_of_node(other).cloned(),
@@ -145,7 +145,7 @@ impl StateMachine {
             return Ok(());
         };
         let if_divided = |limit| {
-            if self.version < MachineVersion::V4 {
+            if self.rules.has(OldRule::LengthLimitsDivided) {
                 limit
             } else {
                 0

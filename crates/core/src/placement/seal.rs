@@ -20,11 +20,11 @@ use crate::deadlines::Due;
 use crate::dedup::Window;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp, VhostName};
+use crate::legacy::OldRule;
 use crate::limits::CLIENT_TTL;
 use crate::outcome::Rejection;
 use crate::queue::{Garbage, Queue, Totals};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// For this long after a queue has left the root, a publish that reaches it counts as routed too early. A later one has come
 /// through an exchange of the root, and is refused for good.
@@ -154,7 +154,7 @@ impl StateMachine {
     /// The root keeps every route, and [refuses the queue](Self::check_takes_messages).
     #[inline]
     pub(crate) fn check_routes_are_here(&self, publish: &Publish) -> Result<(), Rejection> {
-        let applies = self.moves.has_sealed && self.version >= MachineVersion::V5;
+        let applies = self.moves.has_sealed && !self.rules.has(OldRule::MovedRouteUnchecked);
         let Some((role, exchange)) = self.shard_role.filter(|_| applies).zip(publish.target.exchange())
         else {
             return Ok(());
@@ -222,7 +222,7 @@ impl StateMachine {
     fn with_own_start(&self, seal: Seal, before: Option<Seal>) -> Seal {
         let now = self.wall_now();
         let began_at = match before.filter(|before| before.id == seal.id) {
-            _ if self.version < MachineVersion::V6 || seal.is_target => seal.began_at,
+            _ if self.rules.has(OldRule::MoveIgnoresClockSteps) || seal.is_target => seal.began_at,
             Some(before) => before.began_at,
             None => (seal.began_at).clamp(Timestamp(now.0.saturating_sub(SEAL_DELAY_MAX.0)), now),
         };

@@ -1,4 +1,4 @@
-//! The commands that bring a group what a node has learnt from other groups. All are from machine version 4 on.
+//! The commands that bring a group what a node has learnt from other groups.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +24,7 @@ pub enum ShardChange {
     Recovered,
     /// A part of the copy of a move. The root applies this too.
     Import(Box<Import>),
-    /// Routes dead letters whose targets the leader has looked up in the root. From machine version 6 on.
+    /// Routes dead letters whose targets the leader has looked up in the root.
     RouteLetters(Box<LocatedLetters>),
 }
 

@@ -1,4 +1,4 @@
-//! A partition's share of the limits of its queue, from machine version 4 on. A node reads the [`PartitionUse`] of all
+//! A partition's share of the limits of its queue. A node reads the [`PartitionUse`] of all
 //! partitions, and [divides](super::divide) the limits.
 //!
 //! - Each partition has the whole of a limit on length or bytes, so nothing is dropped below it. A queue that rejects also

@@ -17,6 +17,7 @@ use crate::event::Change;
 use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead, Node};
 use crate::hash::encoded_len;
 use crate::ids::{ClientId, MessageId, QueueId, RequestId, ShardId, Timestamp};
+use crate::legacy::OldRule;
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::poison::Suspect;
 use crate::queue::{Extra, Head, Queue, Record, State, Totals, invalid};
@@ -24,7 +25,6 @@ use crate::rate_limit::CopiedBucket;
 use crate::requests::{Admission, Executed};
 use crate::state_machine::{Contents, StateMachine};
 use crate::stream::{Chunk, StreamHead};
-use crate::version::MachineVersion;
 use crate::wall_time::DeliveryTime;
 
 /// A page ends with the item that brings it to this many bytes, contents included.
@@ -50,17 +50,16 @@ enum Piece {
     Chunk(QueueId, Box<Chunk>),
     /// Of a stream, after its chunks.
     StreamHead(QueueId, StreamHead),
-    /// From machine version 6 on.
     Bucket(QueueId, Box<CopiedBucket>),
-    /// From machine version 6 on. Those of a queue come in the order of their turns.
+    /// Those of a queue come in the order of their turns.
     Consumer(QueueId, CopiedConsumer),
-    /// From machine version 6 on: a message's suspicion, and whether it was replayed. It follows its message, in the same page.
+    /// A message's suspicion, and whether it was replayed. It follows its message, in the same page.
     Marks(QueueId, MessageId, Option<Suspect>, bool),
-    /// From machine version 6 on: a group's name, and how far its next turn is ahead of the queue's virtual time.
+    /// A group's name, and how far its next turn is ahead of the queue's virtual time.
     Turn(QueueId, Arc<str>, u64),
-    /// From machine version 6 on. It follows its message, in the same page.
+    /// It follows its message, in the same page.
     Succession(QueueId, MessageId, Succession),
-    /// From machine version 6 on: the count of replaced messages. It follows the totals, in the same page.
+    /// The count of replaced messages. It follows the totals, in the same page.
     Replaced(QueueId, u64),
 }
 
@@ -311,7 +310,7 @@ impl StateMachine {
             backlog: _,
             fields: _,
             unread: _,
-            // It is empty since machine version 3.
+            // Only `OldRule::IsolationUnbounded` fills it.
             isolated: _,
             // It starts again when a suspect arrives.
             suspects_wait: _,
@@ -464,7 +463,9 @@ impl StateMachine {
             return Err(invalid("copy", "the move of this copy is not running".to_owned()));
         }
         let mut queues = import.items.iter().filter_map(|Item(piece)| piece.queue());
-        if let Some(unknown) = queues.find(|id| self.version >= MachineVersion::V6 && !self.has_known(*id)) {
+        if let Some(unknown) =
+            queues.find(|id| !self.rules.has(OldRule::ImportOfUnknownQueue) && !self.has_known(*id))
+        {
             let problem = format!(
                 "shard {} does not have the queue with id {}",
                 import.shard, unknown.0
@@ -534,7 +535,7 @@ impl StateMachine {
 
     /// Every partition of a target gets every id, so a later move brings the same one from each of them.
     fn import_queue_dedup_id(&mut self, id: QueueId, entry: DedupEntry) {
-        let merges = self.version >= MachineVersion::V6;
+        let merges = !self.rules.has(OldRule::ImportRepeatsDedupIds);
         self.change_queue_window(id, |queue| {
             if !(merges && queue.dedup.merge(&entry)) {
                 queue.dedup.remember(entry, queue.head.settings.dedup());
@@ -544,7 +545,7 @@ impl StateMachine {
 
     /// An exchange keeps the ids of an earlier copy, which are the oldest of this one.
     fn import_exchange_dedup_id(&mut self, id: ExchangeId, entry: DedupEntry) {
-        let merges = self.version >= MachineVersion::V6;
+        let merges = !self.rules.has(OldRule::ImportRepeatsDedupIds);
         if self.may_move_exchange(id) && self.exchanges.by_id.contains_key(&id) {
             self.change_exchange_window(id, |exchange| {
                 if !(merges && exchange.dedup.merge(&entry)) && exchange.dedup.is_no_later_than(entry.at) {

@@ -1,6 +1,6 @@
 //! Extends the TTLs of a queue by the pause of a move, during which no consumer could take a message.
 //!
-//! From machine version 6 on, the end of the move only records a [`TtlExtension`], and each entry applies it to a limited
+//! The end of the move only records a [`TtlExtension`], and each entry applies it to a limited
 //! number of messages. A message that changes, leaves or falls due before its turn is extended first. Readers use
 //! [`expiry_of`](StateMachine::expiry_of). So every TTL behaves as if it had been extended at once.
 
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, Timestamp};
+use crate::legacy::OldRule;
 use crate::limits::{TTLS_EXTENDED_PER_ENTRY_MAX, TTLS_VISITED_PER_ENTRY_MAX};
 use crate::queue::{Record, State};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// The unfinished extensions of each queue, oldest first. No list is empty.
 pub(crate) type TtlExtensions = BTreeMap<QueueId, Vec<TtlExtension>>;
@@ -39,15 +39,19 @@ struct Pause {
 impl StateMachine {
     /// Extends the TTLs of a queue whose pause has ended.
     pub(super) fn extend_ttls(&mut self, id: QueueId, sealed_at: Timestamp, ended_at: Timestamp) {
+        if self.rules.has(OldRule::MoveKeepsTtls) {
+            return;
+        }
         let (queue, pause) = (self.existing_queue(id), Pause { sealed_at, ended_at });
-        if self.version == MachineVersion::V5 {
+        if self.rules.has(OldRule::TtlsExtendedAtOnce) {
             let expiries = (queue.records.iter())
                 .filter_map(|(position, record)| Some((position, pause.extend(record, record.expires_at)?)));
             for (position, expires_at) in Vec::from_iter(expiries) {
                 self.change(id, position, |record| record.expires_at = expires_at);
             }
-        } else if self.version >= MachineVersion::V6
-            && sealed_at < ended_at
+            return;
+        }
+        if sealed_at < ended_at
             && let Some(next) = queue.records.first_position()
         {
             let extension = TtlExtension {

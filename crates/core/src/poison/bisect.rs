@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::Returned;
 use crate::ids::{Millis, QueueId};
+use crate::legacy::OldRule;
 use crate::limits::{FAILURES_BEFORE_ISOLATION, ISOLATION, SUBSET_HOLD_MAX};
 use crate::queue::{Record, State};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// The last error of a message whose consumer's connection broke.
 const CONNECTION_BROKE: &str = "the consumer's connection broke";
@@ -73,7 +73,7 @@ impl StateMachine {
                             || is_last_attempt(record, attempts_max)
                             || !candidates.is_empty())
                 });
-            if is_suspicious && self.version < MachineVersion::V3 {
+            if is_suspicious && self.rules.has(OldRule::IsolationUnbounded) {
                 self.existing_queue_mut(queue).isolated.insert(position);
             } else if is_suspicious && attempts_max != 0 {
                 let suspect = Suspect {

@@ -20,7 +20,6 @@
 //! only one partition at a time.
 
 mod bisect;
-mod v2;
 
 use serde::{Deserialize, Serialize};
 

@@ -6,11 +6,11 @@ use std::cmp::Reverse;
 use super::{ApplyTo, Compiled, Policies, Policy, PolicyId, PolicyTable, QueueType, Steps, Subject as _};
 use crate::command::Settings;
 use crate::ids::{Millis, QueueName, VhostName};
+use crate::legacy::OldRule;
 use crate::limits::PATTERN_STEPS_MAX;
 use crate::outcome::Rejection;
 use crate::queue::invalid;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 const KEEP_ACKED: &str = "keep_acked_ms";
 
@@ -52,7 +52,7 @@ impl StateMachine {
             let declared = settings.declared();
             let (policies, used) = self.matching_in(&table, vhost, name.as_str(), &*declared);
             steps += used;
-            steps >= PATTERN_STEPS_MAX || declared.under(policies, self.version).keeps_less_than(settings)
+            steps >= PATTERN_STEPS_MAX || declared.under(policies, self.rules).keeps_less_than(settings)
         });
         shortened.map(|(name, _)| name)
     }
@@ -64,7 +64,7 @@ impl StateMachine {
         if names_history(new) || !self.policies.in_vhost(id.vhost.as_str()).any(names_history) {
             return Ok(());
         }
-        let mut steps = Steps::under(self.version);
+        let mut steps = Steps::under(self.rules);
         for name in self.queue_names_in(&id.vhost, None) {
             let settings = &*self.existing_queue(self.names[name]).head.settings;
             let Policies { regular, operator } = self.policies.applied(id.vhost.as_str(), settings);
@@ -72,7 +72,7 @@ impl StateMachine {
             let Some(old) = others[id.kind as usize].take() else {
                 continue;
             };
-            if !settings.keeps_history() || settings.declared().under(others, self.version).keeps_history() {
+            if !settings.keeps_history() || settings.declared().under(others, self.rules).keeps_history() {
                 continue;
             }
             let wins = (Reverse(*priority), &id.name) < (Reverse(old.priority), &old.id.name);
@@ -98,7 +98,7 @@ impl StateMachine {
             return Ok(());
         };
         let lost_types = QueueType::ALL.map(|it| old.policy.fits(it) && !policy.fits(it));
-        if self.version < MachineVersion::V6 || !lost_types.contains(&true) {
+        if !lost_types.contains(&true) || self.rules.has(OldRule::PolicyKeyMayEndRetention) {
             return Ok(());
         }
         let mut steps_left = PATTERN_STEPS_MAX;
@@ -112,7 +112,7 @@ impl StateMachine {
             if is_in_force
                 && !is_removal
                 && !policy.fits(settings.type_of_queue())
-                && (settings.declared().under(others, self.version)).keeps_less_than(settings)
+                && (settings.declared().under(others, self.rules)).keeps_less_than(settings)
                 && (new.pattern.is_match_within(name.as_str(), &mut steps_left) || steps_left == 0)
             {
                 let problem = format!(

@@ -5,9 +5,9 @@ use std::cmp::Reverse;
 use super::{Compiled, Policies, Policy, PolicyId, Steps, Subject};
 use crate::command::{Destination, ExchangeSettings, Settings};
 use crate::ids::VhostName;
+use crate::legacy::OldRule;
 use crate::outcome::Rejection;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// A policy is set or cleared.
 struct Change<'a> {
@@ -22,7 +22,7 @@ impl StateMachine {
         if !self.checks_links_in(&id.vhost, new.map(|new| &*new.policy)) {
             return Ok(());
         }
-        let steps = Steps::under(self.version);
+        let steps = Steps::under(self.rules);
         let change = &mut Change { id, new, steps };
         for name in self.queue_names_in(&id.vhost, None) {
             let settings = &*self.existing_queue(self.names[name]).head.settings;
@@ -43,7 +43,7 @@ impl StateMachine {
             .policies
             .in_vhost(vhost.as_str())
             .map(|compiled| &*compiled.policy);
-        self.version >= MachineVersion::V4
+        !self.rules.has(OldRule::PlacementIgnoresLinks)
             && self.placement_index.has_placed_in(vhost)
             && policies.chain(new).any(Policy::has_target)
     }
@@ -68,7 +68,7 @@ impl StateMachine {
         let check_with = |policy: Option<&Compiled>| {
             let mut policies = applied;
             policies[id.kind as usize] = policy.map(|it| &*it.policy);
-            check(&declared.under(policies, self.version))
+            check(&declared.under(policies, self.rules))
         };
         // Another policy can win only if the one in force changes, or if a sweep has yet to find it.
         let in_force = applied[id.kind as usize].map(|it| &it.id);

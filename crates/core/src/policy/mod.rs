@@ -22,12 +22,12 @@ pub(crate) use self::sweep::Sweep;
 use crate::access::{check_count, check_metadata};
 use crate::command::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
 use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
+use crate::legacy::{OldRule, Rules};
 use crate::limits::{PATTERN_STEPS_MAX, POLICIES_MAX, POLICY_STATES_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pattern::Pattern;
 use crate::queue::invalid;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// Persisted in entries and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,7 +113,7 @@ struct Compiled {
     pattern: Pattern,
 }
 
-/// Counts the steps of several matches. From machine version 4 on, they share the limit of one.
+/// Counts the steps of several matches, which share the limit of one.
 struct Steps {
     used: u64,
     is_shared: bool,
@@ -139,7 +139,7 @@ impl StateMachine {
     pub(crate) fn under_policies<S: Subject>(&self, vhost: &str, name: &str, declared: S) -> S {
         match self.matching_policies(vhost, name, &declared).0 {
             [None, None] => declared,
-            policies => declared.under(policies, self.version),
+            policies => declared.under(policies, self.rules),
         }
     }
 
@@ -163,7 +163,7 @@ impl StateMachine {
     ) -> ([Option<&'a Policy>; 2], u64) {
         let mut used = 0;
         let best = [PolicyKind::Regular, PolicyKind::Operator].map(|kind| {
-            let mut steps = Steps::under(self.version);
+            let mut steps = Steps::under(self.rules);
             let best = (table.in_vhost(vhost))
                 .filter(|it| it.policy.id.kind == kind && it.matches(name, settings, &mut steps))
                 .map(|it| &*it.policy)
@@ -215,7 +215,7 @@ impl StateMachine {
         let more =
             states(new).saturating_sub(self.policies.get(vhost.as_str(), *kind, name).map_or(0, states));
         let used: u64 = self.policies.in_vhost(vhost.as_str()).map(states).sum();
-        if self.version >= MachineVersion::V4 && more > 0 && used + more > POLICY_STATES_MAX {
+        if !self.rules.has(OldRule::PolicyLimitsUnshared) && more > 0 && used + more > POLICY_STATES_MAX {
             return Err(Rejection::LimitExceeded(format!(
                 "{POLICY_STATES_MAX} automaton states in the policies of one vhost; clear some, or lower the counts of their repeats"
             )));
@@ -236,11 +236,11 @@ impl StateMachine {
         let policy = &*compiled.policy;
         let policies = [PolicyKind::Regular, PolicyKind::Operator]
             .map(|kind| (policy.id.kind == kind).then_some(policy));
-        let mut steps = Steps::under(self.version);
+        let mut steps = Steps::under(self.rules);
         for name in self.placement_index.placed_queues_in(&policy.id.vhost) {
             let settings = &*self.existing_queue(self.names[name]).head.settings;
             if let Err(rejection) =
-                self.check_partitions(name, &settings.declared().under(policies, self.version))
+                self.check_partitions(name, &settings.declared().under(policies, self.rules))
                 && compiled.matches(name.as_str(), settings, &mut steps)
             {
                 return Err(rejection);
@@ -332,8 +332,8 @@ impl Compiled {
 }
 
 impl Steps {
-    fn under(version: MachineVersion) -> Self {
-        let is_shared = version >= MachineVersion::V4;
+    fn under(rules: Rules) -> Self {
+        let is_shared = !rules.has(OldRule::PolicyLimitsUnshared);
         Self { used: 0, is_shared }
     }
 

@@ -1,6 +1,6 @@
 //! Combines declared settings, a policy and an operator policy, as RabbitMQ does.
 //!
-//! - Of a limit, the smallest value applies. From machine version 6 on, a regular policy replaces a stream's own retention.
+//! - Of a limit, the smallest value applies. But a regular policy replaces a stream's own retention.
 //! - The overflow of a classic queue is the declared one, and that of a quorum queue is the policy's.
 //! - For any other setting, the operator policy goes before the declared value, and that before the regular policy.
 //!
@@ -15,8 +15,8 @@ use crate::command::{
     DEFAULT_EXCHANGE, ExchangeSettings, ExchangeSettingsPatch, Overflow, REPLY_TO, Settings, SettingsPatch,
 };
 use crate::ids::PolicyName;
+use crate::legacy::{OldRule, Rules};
 use crate::rate_limit::{Rate, RateLimit};
-use crate::version::MachineVersion;
 
 /// What policies have changed in some settings. Persisted with those.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub(crate) trait Subject {
     /// The policy of this kind that was applied.
     fn policy(&self, kind: PolicyKind) -> Option<&PolicyName>;
     /// These declared settings under a regular policy and an operator policy.
-    fn under(&self, policies: [Option<&Policy>; 2], version: MachineVersion) -> Self;
+    fn under(&self, policies: [Option<&Policy>; 2], rules: Rules) -> Self;
 }
 
 macro_rules! subject {
@@ -105,10 +105,10 @@ macro_rules! subject {
                 self.overrides.as_ref()?.policies[kind as usize].as_ref()
             }
 
-            fn under(&self, policies: [Option<&Policy>; 2], version: MachineVersion) -> Self {
+            fn under(&self, policies: [Option<&Policy>; 2], rules: Rules) -> Self {
                 let (mut settings, mut overridden, mut by_operator) = (self.clone(), Vec::new(), Vec::new());
                 for policy in policies.into_iter().flatten() {
-                    let patch = self.taken_from(policy, &settings, version);
+                    let patch = self.taken_from(policy, &settings, rules);
                     overridden.extend(patch.names());
                     if policy.id.kind == PolicyKind::Operator {
                         by_operator.extend(patch.names().map(str::to_owned));
@@ -130,7 +130,7 @@ subject!(Settings);
 subject!(ExchangeSettings);
 
 impl Settings {
-    /// The type of the queue. One from before machine version 5 has none stored, and its declared settings show it.
+    /// The type of the queue. One that was declared under `OldRule::QueueTypeNotStored` has none stored, and its declared settings show it.
     #[must_use]
     pub fn type_of_queue(&self) -> QueueType {
         self.queue_type
@@ -182,14 +182,15 @@ impl Settings {
     }
 
     /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one.
-    fn taken_from(&self, policy: &Policy, current: &Self, version: MachineVersion) -> SettingsPatch {
+    fn taken_from(&self, policy: &Policy, current: &Self, rules: Rules) -> SettingsPatch {
         let given = match self.is_stream() {
             true => Cow::Owned(policy.stream_patch()),
             false => Cow::Borrowed(&policy.queue),
         };
         let (declared, asked) = (self.declared_names(), current.patched(&given));
         let is_operator = policy.id.kind == PolicyKind::Operator;
-        let replaces_retention = self.is_stream() && !is_operator && version >= MachineVersion::V6;
+        let replaces_retention =
+            self.is_stream() && !is_operator && !rules.has(OldRule::PolicyOnlyLowersRetention);
         let wins = |name: &&str| match (*name, asked.limit(name)) {
             ("max_age_ms" | "max_bytes", _) if replaces_retention => true,
             ("rate_burst", _) if loosens(current.queue_limit(), asked.queue_limit()) => false,
@@ -271,7 +272,7 @@ impl ExchangeSettings {
         self.names_differing_from(&Self::default())
     }
 
-    fn taken_from(&self, policy: &Policy, current: &Self, _: MachineVersion) -> ExchangeSettingsPatch {
+    fn taken_from(&self, policy: &Policy, current: &Self, _: Rules) -> ExchangeSettingsPatch {
         let declared = self.declared_names();
         let wins = |name: &&str| policy.id.kind == PolicyKind::Operator || !declared.contains(name);
         current

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{PolicyId, PolicyKind, PolicyTable, Steps, Subject};
 use crate::ids::{ExchangeName, PolicyName, QueueId, QueueName, VhostName};
+use crate::legacy::OldRule;
 use crate::limits::POLICY_WORK_PER_ENTRY;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// The work of looking at one name, and of replacing its settings, besides the matches.
 const VISIT_WORK: usize = 4;
@@ -77,14 +77,14 @@ impl StateMachine {
         }
     }
 
-    /// The vhosts take turns by entry. Before machine version 4, the one whose pass began first goes first.
+    /// The vhosts take turns by entry.
     fn next_sweep(&mut self) -> Option<(&VhostName, &mut Sweep)> {
         let turn = self.index.checked_rem(self.policies.sweeps.len() as u64)?;
         let mut sweeps = self.policies.sweeps.iter_mut();
-        match self.version >= MachineVersion::V4 {
-            true => sweeps.nth(turn as usize),
-            false => sweeps.min_by_key(|(_, sweep)| sweep.began),
+        if self.rules.has(OldRule::SweepsInOrder) {
+            return sweeps.min_by_key(|(_, sweep)| sweep.began);
         }
+        sweeps.nth(turn as usize)
     }
 
     /// Returns true at the end of the pass.
@@ -139,7 +139,7 @@ impl StateMachine {
         work: &mut usize,
     ) -> bool {
         *work += VISIT_WORK;
-        let mut steps = Steps::under(self.version);
+        let mut steps = Steps::under(self.rules);
         let is_affected = sweep.changed.iter().any(|(kind, changed)| {
             let now = self.policies.get(vhost, *kind, changed);
             *work += now.map_or(1, |it| it.pattern.work());

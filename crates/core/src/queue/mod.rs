@@ -64,7 +64,7 @@ pub(crate) struct Queue {
     pub(crate) buckets: Pages<Bucket>,
     /// Whether its settings [limit deliveries](Settings::limits_deliveries).
     pub(crate) is_limited: bool,
-    /// Under machine version 2: positions of the messages that are [delivered alone](crate::poison). None is dead.
+    /// Under `OldRule::IsolationUnbounded`: positions of the messages that are [delivered alone](crate::poison). None is dead.
     pub(crate) isolated: BTreeSet<u64>,
     /// Since its last break that left a [suspect](crate::poison).
     pub(crate) suspects_wait: Option<Period>,

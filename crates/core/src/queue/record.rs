@@ -20,7 +20,7 @@ use crate::poison::Suspect;
 pub(crate) struct Record {
     pub(crate) id: MessageId,
     pub(crate) content_bytes: u32,
-    /// The part of its content before the body; 0 if it came before machine version 5. Persisted by itself.
+    /// The part of its content before the body; 0 if it came under `OldRule::PropertiesCountAsBody`. Persisted by itself.
     #[serde(skip)]
     pub(crate) properties_bytes: u32,
     /// Its group in this queue; none has 0.
@@ -105,7 +105,7 @@ pub(crate) struct Extra {
     pub(crate) dedup_id: Option<Arc<str>>,
     /// The exchange that it was published to, if that remembers its dedup id or if its queue has a dead-letter exchange.
     pub(crate) exchange: Option<ExchangeName>,
-    /// Before machine version 4: kept if its queue had a dead-letter exchange when it was published.
+    /// Under `OldRule::RoutingInfoInRecords`: kept if its queue had a dead-letter exchange when it was published.
     pub(crate) routing_info: Option<Arc<RoutingInfo>>,
     /// Of the first lease in this queue that ended in failure.
     pub(crate) first_error: String,
@@ -117,7 +117,7 @@ pub(crate) struct Extra {
     pub(crate) deaths: Vec<QueueId>,
     /// The undo state of its last redrive; cleared when it is dead-lettered again.
     pub(crate) redrive: Option<Box<Redrive>>,
-    /// Persisted by itself, since machine version 1 has the shape without it.
+    /// Persisted by itself, because the released shape lacks it.
     #[serde(skip)]
     pub(crate) history: Option<Box<DeathRecords>>,
     /// Set while it is a [suspect](crate::poison). Persisted by itself.

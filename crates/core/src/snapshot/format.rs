@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, LoginRule, TopicPermissions};
 use crate::annotations::Annotations;
 use crate::assign::Waiter;
-use crate::codec::v1;
 use crate::command::{Binding, CopyLimits};
 use crate::contents::MovedContent;
 use crate::dead_letter::{Ceilings, Fields, Unread};
@@ -23,6 +22,7 @@ use crate::ids::{
 };
 use crate::issuer::Issuer;
 use crate::leadership::LeadershipStart;
+use crate::legacy::v1;
 use crate::link_credit::LinkCredit;
 use crate::pending_deletes::PendingDeleteHead;
 use crate::placement::{AwaitedConsumers, Moves, Placements, Replica, ShardRole, TtlExtension};

@@ -20,6 +20,7 @@ use crate::exchange::{Exchange, ExchangeId};
 use crate::hash::RollingHash;
 use crate::ids::{ClientId, ConsumerId, MessageId, QueueId, SessionId};
 use crate::invariants;
+use crate::legacy::OldRule;
 use crate::outcome::Rejection;
 use crate::pending_deletes::PendingDelete;
 use crate::placement::Moves;
@@ -71,7 +72,7 @@ impl StateMachine {
             hash: Xxh3::new(),
         };
         let mut restoring = Restoring::default();
-        restoring.broker.version = MachineVersion(reader.take(1)?[0]).supported()?;
+        restoring.broker.rules.version = MachineVersion(reader.take(1)?[0]).supported()?;
         loop {
             let checksum = reader.hash.digest();
             match reader.frame()? {
@@ -713,7 +714,7 @@ fn build_indexes(broker: &mut StateMachine) {
     }
     broker.shared = broker.recount_shared();
     broker.usage = broker.recount_usage();
-    if broker.version >= MachineVersion::V4 {
+    if !broker.rules.has(OldRule::AssignmentUnlimited) {
         broker.keep_unfinished(broker.queues.keys().copied().collect());
     }
     // In all other queues, assignment had finished before the snapshot was taken.

@@ -1,4 +1,4 @@
-//! Streams: sequences of messages that are read by offset, and that only retention shortens. From machine version 5 on.
+//! Streams: sequences of messages that are read by offset, and that only retention shortens.
 //!
 //! A queue of the type stream appends every message that enters it. Any other queue with `keep_acked` appends its acked
 //! messages, which are its *history*. Only the offsets of named readers are part of the state.
@@ -38,9 +38,9 @@ use crate::contents::ContentRef;
 use crate::effect::DeadLetter;
 use crate::history::DeathRecords;
 use crate::ids::{MessageId, QueueId, Timestamp};
+use crate::legacy::OldRule;
 use crate::queue::{Page, Pages, Queue, Record, Tally};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 use crate::wall_time::WallOffset;
 
 /// The stream or the history of a queue. `head`, `packed` and `loose` are its state, and the rest are indexes.
@@ -220,7 +220,7 @@ impl StateMachine {
 
     /// Appends a chunk that a move brings. A stream keeps its offsets, and the histories of several partitions become one.
     pub(crate) fn import_chunk(&mut self, id: QueueId, mut chunk: Chunk, key: MessageId) {
-        let ignores_skips = self.version >= MachineVersion::V6;
+        let ignores_skips = !self.rules.has(OldRule::RecoveryRenumbersMovedStream);
         let queue = self.existing_queue_mut(id);
         if !queue.head.settings.is_stream_or_keeps_history() {
             return;

@@ -1,11 +1,11 @@
-//! The stored offsets of named readers, from machine version 6 on.
+//! The stored offsets of named readers.
 //!
 //! They are in the root, also for a placed stream. A move keeps a stream's offsets, so it need not carry these.
 //!
 //! A reader claims its name for a session of its own, and is active until that session ends. Only the session of the last claim
 //! can store an offset, so a reader that was taken for dead cannot overwrite the offset of the next one.
 //!
-//! From machine version 7 on, a name belongs to the user who created it. One without an owner goes to the next user who reads under it.
+//! A name belongs to the user who created it. One without an owner goes to the next user who reads under it.
 //! Apply compares the caller with the owner, so of two first users only one gets the name.
 
 use std::collections::BTreeMap;
@@ -15,12 +15,12 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{QueueId, QueueName, SessionId, Timestamp};
+use crate::legacy::OldRule;
 use crate::limits::{CONSUMER_NAME_BYTES_MAX, NAMED_READERS_MAX, NAMED_READERS_PER_STREAM_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
 use crate::schedule::Owner;
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// The state of one name. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ pub struct NamedReader {
     pub stored_at: Timestamp,
     /// The session of the last claim, which may have ended. None after a reset.
     pub session: Option<SessionId>,
-    /// None if it has been used only without a login, or before machine version 7. It has a frame of its own.
+    /// None if it has been used only without a login, or under `OldRule::ReadersWithoutOwners`. It has a frame of its own.
     #[serde(skip)]
     pub owner: Option<Arc<Owner>>,
 }
@@ -131,7 +131,7 @@ impl StateMachine {
         user: Option<&Owner>,
     ) -> bool {
         let known = self.queue_named(queue).and_then(|id| self.named_reader(id, name));
-        self.version >= MachineVersion::V7
+        !self.rules.has(OldRule::ReadersWithoutOwners)
             && known.is_some_and(|reader| match reader.owner.as_deref() {
                 Some(owner) => user != Some(owner),
                 None => change.overrides_offset(),
@@ -156,7 +156,7 @@ impl StateMachine {
         if !caller.may_configure && self.is_foreign_reader(queue, name, change, caller.user.as_ref()) {
             return refused(Rejection::ForeignReader);
         }
-        let reply = match self.version >= MachineVersion::V7 && change.overrides_offset() {
+        let reply = match !self.rules.has(OldRule::ReadersWithoutOwners) && change.overrides_offset() {
             true => Reply::FormerOffset(known.map(|reader| reader.offset)),
             false => Reply::Done,
         };

@@ -7,11 +7,11 @@ use super::{Chunk, Stream};
 use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
+use crate::legacy::{OldRule, Rules};
 use crate::limits::{CHUNKS_REMOVED_PER_ENTRY_MAX, RETENTION_GRACE, RETENTION_GRACE_BYTES, RETENTION_SWEEP};
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Queue, Tally};
 use crate::state_machine::StateMachine;
-use crate::version::MachineVersion;
 
 /// The deadline of work that an entry has left for the next.
 const OVERDUE: Timestamp = Timestamp(0);
@@ -61,7 +61,7 @@ impl StateMachine {
         }
         while self.removed_chunks < CHUNKS_REMOVED_PER_ENTRY_MAX
             && !self.existing_queue(id).is_sealed()
-            && let Some((at, removal)) = self.existing_queue(id).next_removal(self.version)
+            && let Some((at, removal)) = self.existing_queue(id).next_removal(self.rules)
             && at <= self.now
         {
             let (tally, chunk) = self.stream_mut(id).remove_oldest(removal);
@@ -92,7 +92,7 @@ impl StateMachine {
 
     /// Enters a stream into the deadlines, and among those that wait for a block.
     pub(crate) fn index_stream(&mut self, id: QueueId) {
-        let deadline = self.existing_queue(id).retention_deadline(self.version);
+        let deadline = self.existing_queue(id).retention_deadline(self.rules);
         let stream = self.stream_mut(id);
         let before = std::mem::replace(&mut stream.deadline, deadline);
         match stream.is_packable() {
@@ -121,19 +121,19 @@ impl StateMachine {
 }
 
 impl Queue {
-    pub(crate) fn retention_deadline(&self, version: MachineVersion) -> Option<Timestamp> {
-        Some(self.next_removal(version)?.0)
+    pub(crate) fn retention_deadline(&self, rules: Rules) -> Option<Timestamp> {
+        Some(self.next_removal(rules)?.0)
     }
 
     /// When the oldest chunk goes, and how that counts.
-    fn next_removal(&self, version: MachineVersion) -> Option<(Timestamp, RemovalReason)> {
+    fn next_removal(&self, rules: Rules) -> Option<(Timestamp, RemovalReason)> {
         let (stream, settings) = (self.stream.as_ref()?, &self.head.settings);
         let (first, (age_max, bytes_max)) = (stream.first()?, settings.retention());
         if first.offset < stream.head.trimmed_before {
             return Some((OVERDUE, RemovalReason::Deleted));
         }
         let later = stream.tally.minus(first.tally());
-        let has_grace = version >= MachineVersion::V6 && settings.is_stream();
+        let has_grace = settings.is_stream() && !rules.has(OldRule::NoRetentionGrace);
         match bytes_max.and_then(|max| later.bytes.checked_sub(max)) {
             Some(excess) if later.count > 0 && has_grace && excess < RETENTION_GRACE_BYTES => {
                 Some((first.at.after(RETENTION_GRACE), RemovalReason::Dropped))

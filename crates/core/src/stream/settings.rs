@@ -150,18 +150,6 @@ impl Policy {
 }
 
 impl StateMachine {
-    /// Machine version 6 changes the deadlines of streams, and what a policy does to their retention.
-    pub(crate) fn upgrade_streams(&mut self) {
-        let streams = self
-            .queues
-            .values()
-            .filter(|queue| queue.head.settings.is_stream());
-        for id in Vec::from_iter(streams.map(|queue| queue.head.id)) {
-            self.follow_stream(id);
-            self.apply_policy_again(id);
-        }
-    }
-
     /// Refuses an action if the queue is a stream. `problem` completes "queue NAME is a stream, ".
     #[inline]
     pub(crate) fn check_not_stream(&self, id: QueueId, problem: &str) -> Result<(), Rejection> {

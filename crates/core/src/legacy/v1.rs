@@ -13,7 +13,9 @@ use crate::command::{self, Command, ExchangeKind, Overflow};
 use crate::dead_letter::Retry;
 use crate::exchange::{self, ExchangeId};
 
+use crate::hash::encode_into;
 use crate::ids::{ConsumerId, ExchangeName, Millis, QueueId, QueueName, SessionId};
+use crate::outcome::Outcome;
 use crate::queue::{self, Totals};
 
 /// Declares a released shape, and its conversion to the live type. The block after it fills in later fields.
@@ -93,6 +95,11 @@ impl From<Settings> for Arc<command::Settings> {
     fn from(frozen: Settings) -> Self {
         Self::new(frozen.into())
     }
+}
+
+/// Appends the outcomes of an entry as the state hash covers them, with the texts of their rejections.
+pub(crate) fn encode_for_hash(outcomes: &[Outcome], bytes: &mut Vec<u8>) {
+    encode_into(&outcomes, bytes);
 }
 
 // The variant numbers of the commands that carry settings.

@@ -1,0 +1,82 @@
+//! Converts the state when an upgrade ends old rules. One upgrade may pass several versions.
+
+use super::OldRule;
+use crate::ids::QueueId;
+use crate::poison::Suspect;
+use crate::state_machine::StateMachine;
+use crate::version::MachineVersion;
+
+impl StateMachine {
+    /// Raises the version at the end of an entry. Logs depend on the order of the conversions.
+    pub(crate) fn upgrade_to(&mut self, to: MachineVersion) {
+        let from = self.rules.version;
+        self.rules.version = from.max(to);
+        let ends = |rule: OldRule| from < rule.ended_by() && rule.ended_by() <= to;
+        if ends(OldRule::NoRetentionGrace) || ends(OldRule::PolicyOnlyLowersRetention) {
+            self.upgrade_streams();
+        }
+        if ends(OldRule::RoutingInfoInRecords) {
+            self.exchanges.header_generation = 0;
+        }
+        if ends(OldRule::DelayedExchangeRoutesAtOnce) {
+            self.add_delay_queues();
+        }
+        if ends(OldRule::LengthLimitsDivided) {
+            self.revise_partitioned();
+        }
+        if ends(OldRule::IsolationUnbounded) {
+            self.convert_isolated();
+        }
+        self.assign_dirty_queues();
+    }
+
+    /// Computes the deadlines of streams again, and what their policies do to their retention.
+    fn upgrade_streams(&mut self) {
+        let streams = self
+            .queues
+            .values()
+            .filter(|queue| queue.head.settings.is_stream());
+        for id in Vec::from_iter(streams.map(|queue| queue.head.id)) {
+            self.follow_stream(id);
+            self.apply_policy_again(id);
+        }
+    }
+
+    /// An exchange that cannot have one goes on routing at the publish.
+    fn add_delay_queues(&mut self) {
+        let delaying = self.exchanges.by_id.values().map(|exchange| &exchange.head);
+        for mut head in Vec::from_iter(delaying.filter(|head| head.settings.is_delaying()).cloned()) {
+            if self
+                .add_delay_queue(head.id, &head.name, &mut head.settings)
+                .is_ok()
+            {
+                self.configure_exchange(head.id, head.settings.declared().into_owned());
+            }
+        }
+    }
+
+    /// Makes the root define the limits of partitions again.
+    fn revise_partitioned(&mut self) {
+        for placement in self
+            .placements
+            .by_name
+            .values_mut()
+            .filter(|placement| placement.shards.len() > 1)
+        {
+            placement.revision += 1;
+            self.placements.changed_at = self.index;
+        }
+    }
+
+    /// Isolated messages become suspects, or ordinary messages if their queue has no attempt limit.
+    fn convert_isolated(&mut self) {
+        for id in self.queues.keys().copied().collect::<Vec<QueueId>>() {
+            for position in std::mem::take(&mut self.existing_queue_mut(id).isolated) {
+                self.dirty_queues.insert(id);
+                if self.existing_queue(id).head.settings.deliveries_max != 0 {
+                    self.suspect(id, position, Suspect::default());
+                }
+            }
+        }
+    }
+}
