@@ -85,6 +85,25 @@
 //! else is an index over these, which [`StateMachine::restore`] rebuilds. No command scans a queue except to purge or delete it, and an
 //! idle queue costs nothing.
 //!
+//! # Parts
+//!
+//! | folder | content |
+//! | --- | --- |
+//! | `machine` | the state, the apply loop, timers, the state hash and snapshots |
+//! | `entry` | batches of commands, and their outcomes, effects and events |
+//! | `queue` | a queue's records, indexes, limits and lifetime |
+//! | `message` | publishes, transactions, deduplication, dead letters, schedules and operators' commands |
+//! | `delivery` | sessions, credit, assignment, settlement, rate limits and poison messages |
+//! | `exchange` | exchanges, bindings and routing |
+//! | [`stream`] | streams, histories and stored offsets |
+//! | [`placement`] | shards, and moves between them |
+//! | `config` | settings and policies |
+//! | `tenancy` | vhosts, users, identity providers and quotas |
+//! | `cluster` | zones, leaders, wall time and recoveries |
+//! | `query` | views, browsing and explanations |
+//! | `common` | ids, names, limits and data structures |
+//! | `legacy` | the rules and encodings that only old data needs |
+//!
 //! # Out of scope
 //!
 //! Message contents: a record has only the length of its content and its position in the log. Storage keeps the bytes
@@ -93,82 +112,38 @@
 
 #![forbid(unsafe_code)]
 
-pub mod access;
-mod annotations;
-mod assign;
-pub mod batch;
-pub mod browse;
-mod cached_map;
-mod capacity;
-mod codec;
-pub mod command;
-mod contents;
-mod dead_letter;
-mod deadlines;
-mod dedup;
-mod dirty_queues;
-mod due_times;
-pub mod effect;
-pub mod event;
+mod cluster;
+mod common;
+mod config;
+mod delivery;
+mod entry;
 mod exchange;
-mod explain;
-pub mod fork;
-mod hash;
-pub mod history;
-pub mod ids;
-pub mod invariants;
-pub mod issuer;
-mod leadership;
 mod legacy;
-mod lifecycle;
-mod lifetime;
-pub mod limits;
-mod link_credit;
-mod names;
-mod operate;
-pub mod outcome;
-pub mod pattern;
-mod pending_deletes;
+mod machine;
+mod message;
 pub mod placement;
-mod poison;
-pub mod policy;
-mod positions;
-mod probe;
-mod publish;
-mod quantum;
+mod query;
 mod queue;
-mod queues;
-pub mod quota;
-pub mod rate_limit;
-pub mod recovery;
-mod requests;
-pub mod schedule;
-mod session;
-mod setting_value;
-mod settings;
-mod settle;
-mod shared_credit;
-mod single_active;
-pub mod sites;
-pub mod snapshot;
-mod state_machine;
 pub mod stream;
-mod timed_out;
-mod transact;
-mod usage;
-pub mod version;
-pub mod vhost;
-mod view;
-mod wall_time;
-pub mod work;
+mod tenancy;
 
-pub use leadership::LeadershipStart;
-pub use probe::{OldestHolder, OldestLease, QueueProbe};
-pub use snapshot::{RestoreError, Snapshot};
-pub use state_machine::{Applied, Meta, Repeated, StateMachine};
-pub use version::{MachineVersion, UnsupportedVersion};
-pub use view::{
+pub use cluster::{fork, recovery, sites};
+pub use common::{ids, limits, pattern};
+pub use config::policy;
+pub use delivery::rate_limit;
+pub use entry::{batch, command, effect, event, outcome};
+pub use machine::{invariants, snapshot, version, work};
+pub use message::{history, schedule};
+pub use query::browse;
+pub use tenancy::{access, issuer, quota, vhost};
+
+pub use cluster::leadership::LeadershipStart;
+pub use cluster::wall_time::WallOffset;
+pub use machine::state_machine::{Applied, Meta, Repeated, StateMachine};
+pub use query::probe::{OldestHolder, OldestLease, QueueProbe};
+pub use query::view::{
     ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, Oldest, Partial, QueueCounts, QueueView,
     SessionView, Totals,
 };
-pub use wall_time::WallOffset;
+pub use snapshot::{RestoreError, Snapshot};
+pub use version::{MachineVersion, UnsupportedVersion};

@@ -7,14 +7,14 @@
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::ExchangeId;
-use crate::capacity::Evictions;
 use crate::command::{DELAY_QUEUE_PREFIX, ExchangeSettings, Settings};
 use crate::effect::DeadReason;
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName};
 use crate::legacy::OldRule;
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
+use crate::queue::capacity::Evictions;
 use crate::queue::invalid;
-use crate::state_machine::StateMachine;
 
 impl ExchangeSettings {
     /// Whether it was declared with the type `x-delayed-message`.

@@ -23,13 +23,13 @@ pub(crate) use router::{Node, Router};
 pub(crate) use settings::{check_header_bytes, check_routing_key};
 
 use crate::command::{Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch};
-use crate::dedup::Window;
 use crate::ids::{ExchangeName, Millis, Timestamp};
 use crate::limits;
+use crate::machine::state_machine::StateMachine;
+use crate::message::dedup::Window;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement;
 use crate::queue::invalid;
-use crate::state_machine::StateMachine;
 
 /// One exchange, among all that ever had its name; made as a
 /// [`QueueId`](crate::ids::QueueId) is.

@@ -8,7 +8,7 @@ use crate::command::{Destination, ExchangeKind, NewMessage, Publish};
 use crate::ids::{ExchangeName, QueueId, QueueName};
 use crate::legacy::OldRule;
 use crate::limits::ROUTE_STEPS_MAX;
-use crate::state_machine::StateMachine;
+use crate::machine::state_machine::StateMachine;
 use crate::work::STEPS_PER_BINDING;
 
 /// Of a message without labels.

@@ -2,8 +2,8 @@
 
 use super::hash;
 use crate::command::{Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch};
-use crate::dedup::Span;
 use crate::limits;
+use crate::message::dedup::Span;
 use crate::outcome::Rejection;
 use crate::placement;
 use crate::queue::{check_label, invalid};

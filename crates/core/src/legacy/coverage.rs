@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::OldRule;
 use crate::batch::Batch;
-use crate::state_machine::StateMachine;
+use crate::machine::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 /// The rules that no recorded log reaches, each with the test that covers it.

@@ -4,8 +4,8 @@
 //! settles. While an isolated message is first in its queue and every consumer has messages in flight, the queue
 //! delivers nothing.
 
+use crate::machine::state_machine::StateMachine;
 use crate::queue::{Queue, Recipient};
-use crate::state_machine::StateMachine;
 
 impl StateMachine {
     /// Whether isolation allows a recipient to receive the queue's next message.

@@ -1,9 +1,9 @@
 //! Converts the state when an upgrade ends old rules. One upgrade may pass several versions.
 
 use super::OldRule;
+use crate::delivery::poison::Suspect;
 use crate::ids::QueueId;
-use crate::poison::Suspect;
-use crate::state_machine::StateMachine;
+use crate::machine::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
 impl StateMachine {

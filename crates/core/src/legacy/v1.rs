@@ -10,11 +10,11 @@ use postcard::{DeserializerError, UnexpectedEnd};
 use serde::Deserialize;
 
 use crate::command::{self, Command, ExchangeKind, Overflow};
-use crate::dead_letter::Retry;
 use crate::exchange::{self, ExchangeId};
+use crate::message::dead_letter::Retry;
 
-use crate::hash::encode_into;
 use crate::ids::{ConsumerId, ExchangeName, Millis, QueueId, QueueName, SessionId};
+use crate::machine::hash::encode_into;
 use crate::outcome::Outcome;
 use crate::queue::{self, Totals};
 

@@ -13,9 +13,9 @@ use crate::command::Destination;
 use crate::ids::{NodeId, PlacementName, QueueName, ShardId, VhostName};
 use crate::legacy::OldRule;
 use crate::limits::{PARTITIONS_MAX, REPLICAS_PER_NODE_MAX};
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
-use crate::state_machine::StateMachine;
 
 /// A change to the placements. Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::deadlines::Due;
+use crate::delivery::session::Consumer;
+use crate::delivery::timed_out::TimedOut;
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
 use crate::limits::MOVED_CONSUMERS_WAIT;
+use crate::machine::deadlines::Due;
+use crate::machine::state_machine::StateMachine;
 use crate::queue::Queue;
-use crate::session::Consumer;
-use crate::state_machine::StateMachine;
-use crate::timed_out::TimedOut;
 
 type Key = (SessionId, ConsumerId);
 

@@ -7,7 +7,7 @@ use quorate_mutants::mutant;
 use super::{CopiedLease, Export, Import, Inventory, Item, Move, MoveStep, MovedExchangeCounts, Placement};
 use crate::exchange::Node;
 use crate::ids::{ShardId, Timestamp};
-use crate::state_machine::StateMachine;
+use crate::machine::state_machine::StateMachine;
 
 /// Most dedup ids in one import.
 const DEDUP_IDS_AT_ONCE: usize = 2_048;

@@ -16,10 +16,10 @@ use crate::exchange::{ExchangeId, Head as ExchangeHead, Node};
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName, ShardId};
 use crate::legacy::OldRule;
 use crate::limits::{DEFINITIONS_PER_ENTRY_MAX, RATE_PERIOD_MAX};
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::{Outcome, Reply};
 use crate::queue::invalid;
 use crate::rate_limit::Rate;
-use crate::state_machine::StateMachine;
 
 /// What a shard should have, as of one revision of its placement.
 #[derive(Clone, Debug, Default)]

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::command::Settings;
 use crate::exchange::Node;
 use crate::ids::{QueueId, QueueName, Timestamp};
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
-use crate::state_machine::StateMachine;
 
 /// Persisted with the settings of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::share::{Droppable, EQUAL_RATE, PartitionUse, Share, TRIMMED_MAX};
 use crate::command::{Overflow, Settings};
 use crate::ids::QueueId;
+use crate::machine::state_machine::StateMachine;
 use crate::queue::Tally;
-use crate::state_machine::StateMachine;
 
 /// One round for one queue. Its vectors are in the order of the uses.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::command::Destination;
 use crate::ids::{PlacementName, ShardId};
-use crate::state_machine::StateMachine;
+use crate::machine::state_machine::StateMachine;
 
 /// The most names that are kept. Beyond it, every placement counts as a former owner of every name, as of its current revision.
 const NAMES_MAX: usize = 4096;

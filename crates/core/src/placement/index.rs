@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::command::Destination;
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName, VhostName};
-use crate::state_machine::StateMachine;
+use crate::machine::state_machine::StateMachine;
 
 const FIRST_NODE: Node = Node::Queue(QueueId(0));
 const LAST_NODE: Node = Node::Exchange(ExchangeId(u64::MAX));

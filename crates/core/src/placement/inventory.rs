@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::exchange::ExchangeId;
 use crate::ids::{Millis, QueueId, ShardId, Timestamp};
+use crate::machine::state_machine::StateMachine;
 use crate::queue::{Queue, Tally};
-use crate::state_machine::StateMachine;
 
 /// Most queues in one page of an inventory.
 const PAGE_QUEUES_MAX: usize = 4_096;

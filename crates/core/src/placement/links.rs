@@ -9,8 +9,8 @@ use crate::command::{DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXC
 use crate::exchange::Node;
 use crate::ids::{PlacementName, QueueName, VhostName};
 use crate::legacy::OldRule;
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
-use crate::state_machine::StateMachine;
 
 /// A link between an existing queue or exchange and one that is being declared or changed.
 pub(super) struct Link {

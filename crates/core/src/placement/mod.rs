@@ -67,8 +67,8 @@ pub(crate) use self::ttl::{TtlExtension, TtlExtensions};
 use crate::command::Destination;
 use crate::exchange::Node;
 use crate::ids::{ExchangeName, NodeId, PlacementName, QueueId, QueueName, ShardId, Token, VhostName};
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
-use crate::state_machine::StateMachine;
 
 /// As the name of a placement, it keeps a queue or an exchange in the root despite a policy or a vhost's default.
 pub const ROOT: &str = "root";

@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use super::departures::Departures;
 use super::{MovePlan, MovedExchangeCounts, Placement, ROOT, Seal, Selection};
 use crate::command::Binding;
-use crate::dedup::Window;
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{Millis, PlacementName, QueueId, SessionId, ShardId, Timestamp, VhostName};
 use crate::legacy::OldRule;
+use crate::machine::state_machine::StateMachine;
+use crate::message::dedup::Window;
 use crate::outcome::Rejection;
 use crate::queue::{Recipient, invalid};
-use crate::state_machine::StateMachine;
 
 /// What chose the placement of a queue or an exchange, unless its declare did. Persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,9 +9,9 @@ use super::ROOT;
 use crate::command::{Destination, Settings};
 use crate::exchange::Node;
 use crate::ids::{PlacementName, VhostName};
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
 use crate::policy::PolicyId;
-use crate::state_machine::StateMachine;
 
 /// What an operator asks to move. Persisted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,10 +9,10 @@ use crate::command::{Binding, DEFAULT_EXCHANGE, Destination, ExchangeSettings, P
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName};
 use crate::legacy::OldRule;
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
 use crate::policy::{Policies, Policy};
 use crate::queue::invalid;
-use crate::state_machine::StateMachine;
 
 impl Policy {
     /// The placements that it gives to new queues and exchanges.

@@ -12,19 +12,19 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use crate::capacity::Reservations;
 use crate::command::{
     Command, DEFAULT_EXCHANGE, Destination, Publish, Request, SettingsPatch, Subject, Target,
 };
-use crate::deadlines::Due;
-use crate::dedup::Window;
 use crate::exchange::Node;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp, VhostName};
 use crate::legacy::OldRule;
 use crate::limits::CLIENT_TTL;
+use crate::machine::deadlines::Due;
+use crate::machine::state_machine::StateMachine;
+use crate::message::dedup::Window;
 use crate::outcome::Rejection;
+use crate::queue::capacity::Reservations;
 use crate::queue::{Garbage, Queue, Totals};
-use crate::state_machine::StateMachine;
 
 /// For this long after a queue has left the root, a publish that reaches it counts as routed too early. A later one has come
 /// through an exchange of the root, and is refused for good.

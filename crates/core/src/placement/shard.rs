@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Import, Share};
 use crate::command::LocatedLetters;
+use crate::delivery::session::Ending;
 use crate::ids::QueueId;
+use crate::machine::state_machine::{Contents, StateMachine};
 use crate::outcome::{Outcome, Reply};
-use crate::session::Ending;
-use crate::state_machine::{Contents, StateMachine};
 
 /// Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

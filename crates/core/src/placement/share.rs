@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::capacity::Evictions;
 use crate::command::{Overflow, Settings};
 use crate::ids::{Millis, QueueId, Timestamp};
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
+use crate::queue::capacity::Evictions;
 use crate::queue::{Queue, State, Tally, invalid};
 use crate::rate_limit::Rate;
-use crate::state_machine::StateMachine;
 
 /// The [`Share::rate`] of a partition that has an equal part.
 pub(super) const EQUAL_RATE: u32 = 256;

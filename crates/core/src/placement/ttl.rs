@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, Timestamp};
 use crate::legacy::OldRule;
 use crate::limits::{TTLS_EXTENDED_PER_ENTRY_MAX, TTLS_VISITED_PER_ENTRY_MAX};
+use crate::machine::deadlines::Due;
+use crate::machine::state_machine::StateMachine;
 use crate::queue::{Record, State};
-use crate::state_machine::StateMachine;
 
 /// The unfinished extensions of each queue, oldest first. No list is empty.
 pub(crate) type TtlExtensions = BTreeMap<QueueId, Vec<TtlExtension>>;

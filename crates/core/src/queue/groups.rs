@@ -351,7 +351,7 @@ impl Groups {
 }
 
 impl Queue {
-    /// The next message to deliver that is no [suspect](crate::poison), if any can be delivered.
+    /// The next message to deliver that is no [suspect](crate::delivery::poison), if any can be delivered.
     pub(crate) fn next_unsuspected(&self) -> Option<u64> {
         let ungrouped = self.next_ungrouped();
         let Some(turn) = self.groups.open.first() else {

@@ -1,13 +1,18 @@
 //! One queue: its settings, counters, messages and recipients.
 //!
-//! A queue maintains its own indexes and makes no decisions. State transitions are in [`lifecycle`](crate::lifecycle)
-//! and [`assign`](crate::assign), because they also affect sessions, deadlines and other queues.
+//! A queue maintains its own indexes and makes no decisions. State transitions are in [`lifecycle`](crate::message::lifecycle)
+//! and [`assign`](crate::delivery::assign), because they also affect sessions, deadlines and other queues.
 
 mod backoff;
+pub(crate) mod capacity;
+pub(crate) mod due_times;
 mod groups;
+pub(crate) mod lifetime;
 mod lookup;
 mod order;
 mod pages;
+pub(crate) mod pending_deletes;
+pub(crate) mod queues;
 mod record;
 mod settings;
 mod split;
@@ -28,18 +33,18 @@ pub(crate) use record::{Extra, Holder, Lease, Record, State};
 pub(crate) use settings::{check_label, check_lease, check_span, invalid};
 pub(crate) use split::Garbage;
 
+use crate::cluster::wall_time::DeliveryTime;
 use crate::command::{Overflow, Settings};
-use crate::dead_letter::{Backlog, KeptFields, Retry, Unread};
-use crate::dedup::Window;
+use crate::delivery::poison::Period;
+use crate::delivery::quantum::Burst;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits::IDLE_GROUPS_MAX;
+use crate::message::dead_letter::{Backlog, KeptFields, Retry, Unread};
+use crate::message::dedup::Window;
 use crate::outcome::RemovalReason;
 use crate::placement::AwaitedConsumers;
-use crate::poison::Period;
-use crate::quantum::Burst;
 use crate::rate_limit::Bucket;
 use crate::stream::Stream;
-use crate::wall_time::DeliveryTime;
 
 /// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait`,
 /// `awaited_consumers`, `stream`, the heads of groups and the full targets of its backlog are its state; the rest are
@@ -48,9 +53,9 @@ use crate::wall_time::DeliveryTime;
 pub(crate) struct Queue {
     pub(crate) head: Head,
     pub(crate) records: Pages<Record>,
-    /// Of the messages whose [age](crate::due_times) does not start at their publish.
+    /// Of the messages whose [age](crate::queue::due_times) does not start at their publish.
     pub(crate) due_times: Pages<Timestamp>,
-    /// Of the delayed messages that wait for a [wall time](crate::wall_time).
+    /// Of the delayed messages that wait for a [wall time](crate::cluster::wall_time).
     pub(crate) delivery_times: Pages<DeliveryTime>,
     /// What its messages keep for its dead-letter exchange.
     pub(crate) fields: KeptFields,
@@ -64,9 +69,9 @@ pub(crate) struct Queue {
     pub(crate) buckets: Pages<Bucket>,
     /// Whether its settings [limit deliveries](Settings::limits_deliveries).
     pub(crate) is_limited: bool,
-    /// Under `OldRule::IsolationUnbounded`: positions of the messages that are [delivered alone](crate::poison). None is dead.
+    /// Under `OldRule::IsolationUnbounded`: positions of the messages that are [delivered alone](crate::delivery::poison). None is dead.
     pub(crate) isolated: BTreeSet<u64>,
-    /// Since its last break that left a [suspect](crate::poison).
+    /// Since its last break that left a [suspect](crate::delivery::poison).
     pub(crate) suspects_wait: Option<Period>,
     pub(crate) lookup: Lookup,
     /// The dead letters that wait for their target.
@@ -78,7 +83,7 @@ pub(crate) struct Queue {
     pub(crate) consumers: BTreeSet<(SessionId, ConsumerId)>,
     /// With a single active consumer: those that could become active.
     pub(crate) standby: BTreeMap<Turn, (SessionId, ConsumerId)>,
-    /// The expired leases of its [timed-out](crate::timed_out) consumers.
+    /// The expired leases of its [timed-out](crate::delivery::timed_out) consumers.
     pub(crate) expired_grants: BTreeMap<u64, (SessionId, ConsumerId)>,
     /// The state of the consumers that it had before a move, until they arrive.
     pub(crate) awaited_consumers: Option<Box<AwaitedConsumers>>,
@@ -108,7 +113,7 @@ pub(crate) struct Head {
     pub(crate) ungrouped_pass: u64,
     /// When its backlog of dead letters is tried again, if it has one.
     pub(crate) retry: Option<Retry>,
-    /// When it is deleted, unless it is [used](crate::lifetime) before.
+    /// When it is deleted, unless it is [used](crate::queue::lifetime) before.
     pub(crate) expires_at: Option<Timestamp>,
     /// Its only consumer admits no other.
     pub(crate) has_exclusive_consumer: bool,

@@ -13,7 +13,7 @@
 //! With `two_priorities`, as in RabbitMQ's quorum queues, requeued messages go first. Then high priorities go before
 //! normal ones, except that every third delivery is that of the older message.
 //!
-//! Ready [suspects](crate::poison) are in an index of their own, so that other messages can pass them.
+//! Ready [suspects](crate::delivery::poison) are in an index of their own, so that other messages can pass them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +22,10 @@ use quorate_mutants::mutant;
 
 use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
-use crate::due_times::age_key;
+use crate::common::positions::Positions;
 use crate::ids::{ConsumerId, Millis, Timestamp};
 use crate::limits::{HIGH_PRIORITY_MIN, OLDEST_EVERY};
-use crate::positions::Positions;
+use crate::queue::due_times::age_key;
 
 /// The ranks of a queue with two priorities.
 const REQUEUED: u64 = 0;

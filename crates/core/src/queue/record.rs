@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::annotations::Annotations;
-use crate::contents::ContentRef;
-use crate::dead_letter::RoutingInfo;
-use crate::dedup::Succession;
+use crate::delivery::poison::Suspect;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
 use crate::history::DeathRecords;
 use crate::ids::{ConsumerId, ExchangeName, MessageId, QueueId, SessionId, Timestamp};
-use crate::operate::Redrive;
-use crate::poison::Suspect;
+use crate::message::annotations::Annotations;
+use crate::message::contents::ContentRef;
+use crate::message::dead_letter::RoutingInfo;
+use crate::message::dedup::Succession;
+use crate::message::operate::Redrive;
 
 /// One message in one queue. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,13 +120,13 @@ pub(crate) struct Extra {
     /// Persisted by itself, because the released shape lacks it.
     #[serde(skip)]
     pub(crate) history: Option<Box<DeathRecords>>,
-    /// Set while it is a [suspect](crate::poison). Persisted by itself.
+    /// Set while it is a [suspect](crate::delivery::poison). Persisted by itself.
     #[serde(skip)]
     pub(crate) suspect: Option<Box<Suspect>>,
     /// It was replayed from the history of its own queue, so its ack does not enter that history. Persisted by itself.
     #[serde(skip)]
     pub(crate) is_replayed: bool,
-    /// Set once it has [replaced](crate::dedup) a message, or has a successor. Persisted by itself.
+    /// Set once it has [replaced](crate::message::dedup) a message, or has a successor. Persisted by itself.
     #[serde(skip)]
     pub(crate) succession: Option<Box<Succession>>,
     /// Never empty. The copies of a dead letter share them. Persisted by itself.
@@ -180,7 +180,7 @@ impl Record {
         }
     }
 
-    /// None unless it is a [suspect](crate::poison).
+    /// None unless it is a [suspect](crate::delivery::poison).
     pub(crate) fn suspect(&self) -> Option<Suspect> {
         self.extra.as_ref()?.suspect.as_deref().copied()
     }

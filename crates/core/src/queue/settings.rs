@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::{Settings, SettingsPatch};
-use crate::dedup::Span;
 use crate::exchange::check_routing_key;
 use crate::ids::{ExchangeName, Millis, QueueName};
 use crate::limits;
+use crate::message::dedup::Span;
 use crate::outcome::Rejection;
 use crate::rate_limit::Rate;
 

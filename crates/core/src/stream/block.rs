@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Chunk, Details, Run};
-use crate::hash::encode_into;
 use crate::ids::{MessageId, ShardId};
+use crate::machine::hash::encode_into;
 
 const PREFIX: [u8; 5] = [0, 0, 0, 0, 1];
 

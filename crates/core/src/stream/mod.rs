@@ -33,15 +33,15 @@ pub use self::read::{Backlog, Extent, Slice, Start};
 pub use self::readers::{NamedReader, ReaderCaller, ReaderChange, check_reader_name};
 pub(crate) use self::readers::{NamedReaders, ReadersByName};
 pub use self::settings::parse_max_age;
-use crate::annotations::{Annotations, annotation_bytes};
-use crate::contents::ContentRef;
+use crate::cluster::wall_time::WallOffset;
 use crate::effect::DeadLetter;
 use crate::history::DeathRecords;
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::legacy::OldRule;
+use crate::machine::state_machine::StateMachine;
+use crate::message::annotations::{Annotations, annotation_bytes};
+use crate::message::contents::ContentRef;
 use crate::queue::{Page, Pages, Queue, Record, Tally};
-use crate::state_machine::StateMachine;
-use crate::wall_time::WallOffset;
 
 /// The stream or the history of a queue. `head`, `packed` and `loose` are its state, and the rest are indexes.
 ///

@@ -9,13 +9,13 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use super::{Chunk, Stream};
-use crate::contents::ContentRef;
-use crate::hash::encoded_len;
 use crate::ids::{MessageId, QueueId};
 use crate::limits::{BLOCK_BYTES_MAX, BLOCK_MESSAGES_MAX, BLOCK_MESSAGES_MIN};
+use crate::machine::hash::encoded_len;
+use crate::machine::state_machine::{Contents, StateMachine};
+use crate::message::contents::ContentRef;
 use crate::outcome::{Outcome, Reply};
 use crate::queue::{Tally, invalid};
-use crate::state_machine::{Contents, StateMachine};
 
 /// Replaces the oldest loose messages of a stream by a block, which is the next content of the entry. Persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

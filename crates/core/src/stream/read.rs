@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::{Chunk, Stream};
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::limits::BLOCK_MESSAGES_MAX;
+use crate::machine::state_machine::StateMachine;
 use crate::queue::Pages;
-use crate::state_machine::StateMachine;
 
 /// Where a read begins. A format between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

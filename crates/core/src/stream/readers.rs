@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use crate::ids::{QueueId, QueueName, SessionId, Timestamp};
 use crate::legacy::OldRule;
 use crate::limits::{CONSUMER_NAME_BYTES_MAX, NAMED_READERS_MAX, NAMED_READERS_PER_STREAM_MAX};
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
 use crate::schedule::Owner;
-use crate::state_machine::StateMachine;
 
 /// The state of one name. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

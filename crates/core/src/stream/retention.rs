@@ -5,13 +5,13 @@
 
 use super::{Chunk, Stream};
 use crate::command::Settings;
-use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::legacy::{OldRule, Rules};
 use crate::limits::{CHUNKS_REMOVED_PER_ENTRY_MAX, RETENTION_GRACE, RETENTION_GRACE_BYTES, RETENTION_SWEEP};
+use crate::machine::deadlines::Due;
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Queue, Tally};
-use crate::state_machine::StateMachine;
 
 /// The deadline of work that an entry has left for the next.
 const OVERDUE: Timestamp = Timestamp(0);
@@ -73,7 +73,7 @@ impl StateMachine {
         self.index_stream(id);
     }
 
-    /// Removes all messages of a queue's stream or history at once. Their contents are [pending deletes](crate::pending_deletes).
+    /// Removes all messages of a queue's stream or history at once. Their contents are [pending deletes](crate::queue::pending_deletes).
     pub(crate) fn discard_stream(&mut self, id: QueueId) {
         let Some(stream) = self.existing_queue_mut(id).stream.as_deref_mut() else {
             return;

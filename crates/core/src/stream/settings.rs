@@ -3,10 +3,10 @@
 use crate::command::{NewMessage, Settings, SettingsPatch};
 use crate::ids::{Millis, QueueId, QueueName};
 use crate::limits::SPAN_MAX;
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
 use crate::policy::{Policy, QueueType};
 use crate::queue::invalid;
-use crate::state_machine::StateMachine;
 
 const MAX_AGE: &str = "max_age_ms";
 const MAX_READY_BYTES: &str = "max_ready_bytes";

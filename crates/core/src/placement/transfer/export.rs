@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use super::{Cursor, Export, Item, Message, Piece};
-use crate::codec::annotated::AnnotatedHistory;
+use crate::entry::codec::annotated::AnnotatedHistory;
 use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead};
-use crate::hash::encoded_len;
 use crate::ids::{ClientId, QueueId, ShardId, Timestamp};
+use crate::machine::hash::encoded_len;
+use crate::machine::state_machine::StateMachine;
 use crate::outcome::{Rejection, Reply};
 use crate::queue::{Extra, Head, Queue, Record, State, Totals};
-use crate::state_machine::StateMachine;
 
 /// A page ends with the item that brings it to this many bytes, contents included.
 const PAGE_BYTES: usize = 1 << 20;

@@ -1,18 +1,18 @@
 //! Each target group imports its part of an export.
 
 use super::{Import, Item, Message, Piece};
-use crate::codec::annotated::AnnotatedHistory;
-use crate::dedup::{DedupEntry, Succession};
+use crate::delivery::poison::Suspect;
+use crate::entry::codec::annotated::AnnotatedHistory;
 use crate::event::Change;
 use crate::exchange::{ExchangeId, Node};
 use crate::ids::{MessageId, QueueId, RequestId};
 use crate::legacy::OldRule;
+use crate::machine::requests::{Admission, Executed};
+use crate::machine::state_machine::{Contents, StateMachine};
+use crate::message::dedup::{DedupEntry, Succession};
 use crate::outcome::{Outcome, Rejection, RemovalReason};
 use crate::placement::PARTITION_BITS;
-use crate::poison::Suspect;
 use crate::queue::{Queue, State, Totals, invalid};
-use crate::requests::{Admission, Executed};
-use crate::state_machine::{Contents, StateMachine};
 
 impl StateMachine {
     /// In a target group: whether it has dropped all earlier messages of its sealed queues.

@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use super::consumers::CopiedConsumer;
 use super::{CopiedLease, Placement};
-use crate::codec::annotated::AnnotatedHistory;
-use crate::dedup::{DedupEntry, Succession};
+use crate::cluster::wall_time::DeliveryTime;
+use crate::delivery::poison::Suspect;
+use crate::entry::codec::annotated::AnnotatedHistory;
 use crate::exchange::ExchangeId;
 use crate::ids::{MessageId, QueueId, RequestId, ShardId, Timestamp};
+use crate::message::dedup::{DedupEntry, Succession};
 use crate::outcome::Reply;
-use crate::poison::Suspect;
 use crate::queue::{Record, State, Totals};
 use crate::rate_limit::CopiedBucket;
 use crate::stream::{Chunk, StreamHead};
-use crate::wall_time::DeliveryTime;
 
 /// A piece of the state that moves. Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
