@@ -77,7 +77,10 @@ impl StateMachine {
     /// Whether a change of the offset has to wait for the end of a move, which converts its times with the offset.
     #[must_use]
     pub fn is_wall_offset_fixed(&self) -> bool {
-        !self.rules.has(OldRule::MoveIgnoresClockSteps) && self.takes_part_in_move()
+        if self.rules.has(OldRule::MoveIgnoresClockSteps) {
+            return false;
+        }
+        self.takes_part_in_move()
     }
 
     /// Visits every schedule, and every message that has a delivery time.
@@ -107,10 +110,11 @@ impl StateMachine {
         at: Timestamp,
         delayed_until: Timestamp,
     ) {
-        if at != Timestamp(0)
-            && !self.rules.has(OldRule::NoDeliveryTimes)
-            && (self.existing_queue(queue).records.get(position))
-                .is_some_and(|it| matches!(it.state, State::Delayed { .. }))
+        if at == Timestamp(0) || self.rules.has(OldRule::DeliveryTimesForgotten) {
+            return;
+        }
+        if (self.existing_queue(queue).records.get(position))
+            .is_some_and(|it| matches!(it.state, State::Delayed { .. }))
         {
             let time = DeliveryTime { at, delayed_until };
             self.existing_queue_mut(queue)

@@ -122,8 +122,8 @@ pub const PERMISSIONS_MAX: usize = 10_000;
 pub const PATTERN_BYTES_MAX: usize = 1_024;
 /// A pattern with look-around does not match a name on which it backtracks more often than this.
 pub const PATTERN_BACKTRACKS_MAX: usize = 5_000;
-/// Nor does it match a name that takes more steps than this, each of a few nanoseconds. A
-/// vhost's policies of one kind share them for each name.
+/// Nor does it match a name that takes more steps than this, each of a few nanoseconds.
+/// A vhost's policies of one kind share them for each name.
 pub const PATTERN_STEPS_MAX: u64 = 100_000_000;
 /// Most policies and operator policies of all vhosts. Some frameworks set one for each of their queues.
 pub const POLICIES_MAX: usize = 10_000;
@@ -188,8 +188,7 @@ pub const SESSION_GRACE: Millis = Millis(10_000);
 /// Most deadlines processed in one entry. The rest stay due, so [`next_deadline`](crate::StateMachine::next_deadline)
 /// requests another entry. The same limit applies separately to the expired messages that assignment removes.
 pub const DUE_PER_ENTRY_MAX: usize = 4_096;
-/// Most messages that assignment delivers or drops in one entry. The rest follow in the next
-/// entries.
+/// Most messages that assignment delivers or drops in one entry. The rest follow in the next entries.
 pub const ASSIGNED_PER_ENTRY_MAX: usize = 65_536;
 /// Beyond that limit, each queue may still deliver this many, so that one deep queue does not hold up the others.
 pub const ASSIGNED_PER_QUEUE_MIN: usize = 64;
@@ -221,8 +220,8 @@ pub const TIMEOUT_PAUSE_MAX: Millis = Millis(3_600_000);
 pub const SUBSCRIBER_PAUSE: (Millis, Millis) = (Millis(1_000), Millis(10_000));
 /// Most expired leases of a consumer whose late settlement is recognized as the consumer's.
 pub const EXPIRED_GRANTS_MAX: usize = 64;
-/// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. The
-/// work of routing counts as copies too.
+/// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog.
+/// The work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;
 /// Of the bytes that consumers free above a quota or during an alarm, copies of dead letters may take this many at a time.
 pub const CEILING_SLACK_BYTES: u64 = 4 * 1024 * 1024;

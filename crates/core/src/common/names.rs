@@ -1,7 +1,7 @@
 //! Names of queues, exchanges, vhosts and users. Each is validated when it is created and when it is decoded.
 //!
-//! The name of a queue or an exchange includes its vhost. In the default vhost, `/`, the stored form is the bare name,
-//! without a prefix. In any other vhost it is `\x01vhost\x01name`. Names contain no control characters, so the
+//! The name of a queue or an exchange includes its vhost. In the default vhost, `/`, the stored form is the bare name.
+//! In any other vhost it is `\x01vhost\x01name`. Names contain no control characters, so the
 //! two forms cannot collide, and the names of one vhost are adjacent in an ordered map.
 
 use std::borrow::Cow;

@@ -36,8 +36,10 @@ impl StateMachine {
     }
 
     pub(crate) fn allows_gets(&self, queue: QueueId) -> bool {
-        !self.rules.has(OldRule::SingleActiveRefusesGets)
-            && !self.existing_queue(queue).head.settings.arguments.is_empty()
+        if self.rules.has(OldRule::SingleActiveRefusesGets) {
+            return false;
+        }
+        !self.existing_queue(queue).head.settings.arguments.is_empty()
     }
 
     /// Whether the active consumer waits for leases of another holder to end.
@@ -88,7 +90,7 @@ impl StateMachine {
         let is_quorum = head.settings.two_priorities && head.settings.is_quorum();
         if is_higher
             && is_quorum
-            && !self.rules.has(OldRule::NoTakeover)
+            && !self.rules.has(OldRule::ActiveConsumerStays)
             && let Some(next) = self.existing_queue_mut(queue).standby.remove(&turn)
         {
             self.existing_queue_mut(queue).head.active = Some(next);

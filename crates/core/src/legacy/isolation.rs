@@ -9,7 +9,7 @@ use crate::queue::{Queue, Recipient};
 
 impl StateMachine {
     /// Whether isolation allows a recipient to receive the queue's next message.
-    pub(crate) fn is_allowed_in_v2(&self, queue: &Queue, recipient: Recipient) -> bool {
+    pub(crate) fn is_allowed_by_unbounded_isolation(&self, queue: &Queue, recipient: Recipient) -> bool {
         let Recipient::Consumer(session, consumer) = recipient else {
             return true;
         };

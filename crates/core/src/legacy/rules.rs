@@ -73,24 +73,24 @@ old_rules! {
         /// A queue is idle while a lease call waits.
         IdleWhileLeaseWaits,
         /// A dead-letter exchange cannot route by the `x-first-death-*` and `x-last-death-*` headers.
-        NoRoutingByDeathHeaders,
+        DeathHeadersIgnored,
         /// A history does not keep the exchange of a repeated death.
         RepeatedDeathLosesExchange,
         /// A message has at most `HEADER_BYTES_MAX` of headers, and they count toward the limit of its content.
         SmallHeaders,
         /// An unroutable message has no event.
-        NoUnroutableEvents,
+        UnroutableIsSilent,
         /// A queue with a single active consumer serves no gets.
         SingleActiveRefusesGets,
         /// An unroutable dead letter may be dropped although it came before its dead-letter exchange was set.
         EarlyLettersDropped,
         /// A queue does not keep the times at which its messages became due.
-        NoDueTimes,
+        DueTimesForgotten,
     }
 
     ended by version 4 {
         /// A queue does not keep the delivery times of its delayed messages, so they do not follow the wall offset.
-        NoDeliveryTimes,
+        DeliveryTimesForgotten,
         /// Each message keeps the fields that its dead-letter exchange needs, and the leader reads none that are missing.
         RoutingInfoInRecords,
         /// Waiting dead letters are deleted with their queue, placed or not.
@@ -120,20 +120,20 @@ old_rules! {
         /// The delete of a placement does not make sessions check their groups.
         PlacementDeleteUnannounced,
         /// An assignment of replicas does not choose the founder of a shard.
-        FounderNotChosen,
+        FounderLeftOpen,
         /// A shard does not record the revision of incomplete definitions.
-        NoPartialRevision,
+        PartialRevisionForgotten,
         /// Schedules do not count toward byte quotas.
         SchedulesOutsideQuotas,
         /// No consumer of higher priority displaces the single active one.
-        NoTakeover,
+        ActiveConsumerStays,
     }
 
     ended by version 5 {
         /// A consumer whose lease has expired keeps its credit.
         TimedOutKeepsCredit,
         /// The global parameter `default_queue_type` has no effect.
-        NoGlobalQueueType,
+        GlobalQueueTypeIgnored,
         /// A full target holds up all of a queue's dead letters.
         FullTargetBlocksAll,
         /// The limit on the bytes of ready messages counts their properties too.
@@ -147,14 +147,14 @@ old_rules! {
         /// A shard that is being recovered may get other replicas.
         RecoveringShardReassigned,
         /// A new queue does not store its type.
-        QueueTypeNotStored,
+        QueueTypeDerived,
     }
 
     ended by version 6 {
         /// A transaction has at most the messages of one publish, and the settlements of one settle.
         SmallTransactions,
         /// A subscriber whose lease has expired is not paused.
-        SubscriberNotPaused,
+        ExpiredSubscriberContinues,
         /// An import adds a dedup id again that its window has.
         ImportRepeatsDedupIds,
         /// A shard accepts an import for a queue that it has never had.
@@ -172,7 +172,7 @@ old_rules! {
         /// The declare of a policy's target does not wait until the policy has been applied.
         DeclareIgnoresSweep,
         /// In a shard, a dead letter does not wait for the root to confirm that its missing targets do not exist.
-        LetterTargetsNotLocated,
+        MissingTargetsAssumedAbsent,
         /// A message that an operator moves may evict another.
         OperatorMoveEvicts,
         /// Undoing a redrive may put a dead letter into a queue that is moving, or in another placement.
@@ -186,7 +186,7 @@ old_rules! {
         /// One more key in a policy may take away the retention that the policy gives.
         PolicyKeyMayEndRetention,
         /// A stream drops a message beyond its `max_bytes` at once.
-        NoRetentionGrace,
+        StreamDropsAtOnce,
         /// A publish to a stream counts toward byte quotas also beyond the limit of that stream.
         StreamCountsBeyondLimit,
     }

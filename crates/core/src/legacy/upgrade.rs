@@ -12,7 +12,7 @@ impl StateMachine {
         let from = self.rules.version;
         self.rules.version = from.max(to);
         let ends = |rule: OldRule| from < rule.ended_by() && rule.ended_by() <= to;
-        if ends(OldRule::NoRetentionGrace) || ends(OldRule::PolicyOnlyLowersRetention) {
+        if ends(OldRule::StreamDropsAtOnce) || ends(OldRule::PolicyOnlyLowersRetention) {
             self.upgrade_streams();
         }
         if ends(OldRule::RoutingInfoInRecords) {

@@ -170,7 +170,7 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// An empty broker under the newest rules.
+    /// An empty broker under the newest rules, as the default is.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -461,7 +461,8 @@ impl StateMachine {
                 priority,
                 exclusive,
             } => {
-                let pauses_on_expiry = lease.is_some() && !self.rules.has(OldRule::SubscriberNotPaused);
+                let pauses_on_expiry =
+                    lease.is_some() && !self.rules.has(OldRule::ExpiredSubscriberContinues);
                 let lease = lease.unwrap_or(SESSION_LEASE).clamp(LEASE_MIN, SESSION_LEASE);
                 let asked = ConsumerOptions {
                     credit: *credit,

@@ -117,8 +117,7 @@ impl StateMachine {
     ) -> Cow<'a, BTreeMap<String, String>> {
         let own = published.headers;
         let is_wanted = || self.routes_by_header("x-first-death-") || self.routes_by_header("x-last-death-");
-        if self.rules.has(OldRule::NoRoutingByDeathHeaders) || queue.settings.is_delay_queue() || !is_wanted()
-        {
+        if self.rules.has(OldRule::DeathHeadersIgnored) || queue.settings.is_delay_queue() || !is_wanted() {
             return Cow::Borrowed(own);
         }
         let mut headers = own.clone();

@@ -320,13 +320,16 @@ impl StateMachine {
         }
         self.count_flows(&plan.flows);
         self.record_dedup_hits(plan);
-        if !plan.unroutable.is_empty() && !self.rules.has(OldRule::NoUnroutableEvents) {
+        if !plan.unroutable.is_empty() {
             self.emit_unroutable_events(plan);
         }
         plan.published(self.index, copies.replaced)
     }
 
     fn emit_unroutable_events(&mut self, plan: &Plan<'_>) {
+        if self.rules.has(OldRule::UnroutableIsSilent) {
+            return;
+        }
         let exchange = plan.exchange.expect("only an exchange leaves messages unrouted");
         let queue = QueueId(self.exchanges.names[exchange].0);
         let queue_name = QueueName::join(exchange.vhost(), exchange.as_str()).expect("names have one syntax");
@@ -394,7 +397,7 @@ impl StateMachine {
             }
             if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
                 record.extra_mut().routing_info = Some(routing_info);
-                if !self.rules.has(OldRule::NoRoutingByDeathHeaders) {
+                if !self.rules.has(OldRule::DeathHeadersIgnored) {
                     record.extra_mut().exchange = plan.exchange.cloned();
                 }
             }

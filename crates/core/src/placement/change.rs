@@ -107,7 +107,7 @@ impl StateMachine {
             }
             PlacementChange::Assign(shard, nodes) => {
                 let drops_old = mutant!("switch-drops-replicas") && self.sites.switching_to.is_some();
-                let may_choose_founder = !self.rules.has(OldRule::FounderNotChosen);
+                let may_choose_founder = !self.rules.has(OldRule::FounderLeftOpen);
                 let protects_recovery = !self.rules.has(OldRule::RecoveringShardReassigned);
                 let record = self.shard_record(*shard)?;
                 // It was planned before the recovery, and its first node would start the shard empty.

@@ -357,8 +357,8 @@ impl StateMachine {
         if define.is_complete {
             role.revision = define.revision;
         }
-        role.partial_revision =
-            (!define.is_complete && !self.rules.has(OldRule::NoPartialRevision)).then_some(define.revision);
+        role.partial_revision = (!define.is_complete && !self.rules.has(OldRule::PartialRevisionForgotten))
+            .then_some(define.revision);
         self.requests.accept_unknown_clients();
         // A queue that was drained in the root and declared again here goes on with higher fences.
         let rounds = (self.grants.max(define.root_grants) >> PARTITION_BITS) + 1;

@@ -144,8 +144,7 @@ pub enum MoveStep {
         /// A random number.
         copy: u64,
     },
-    /// Commits the move, if this is its current copy. Nodes propose
-    /// [`VerifiedSwitch`](Self::VerifiedSwitch) instead.
+    /// Commits the move, if this is its current copy. Nodes propose [`VerifiedSwitch`](Self::VerifiedSwitch) instead.
     Switch {
         /// As it was started.
         copy: u64,
@@ -612,8 +611,10 @@ impl StateMachine {
 
     /// The shards of a placed exchange have its dedup ids. Those in the root would be outdated when it comes back.
     fn discard_window_if_placed(&mut self, id: ExchangeId) {
-        let exchange = self.exchanges.existing(id);
-        if !self.rules.has(OldRule::MoveSkipsExchanges) && exchange.head.settings.placement.is_some() {
+        if self.rules.has(OldRule::MoveSkipsExchanges) {
+            return;
+        }
+        if self.exchanges.existing(id).head.settings.placement.is_some() {
             let mut window = Window::default();
             self.change_exchange_window(id, |exchange| window = std::mem::take(&mut exchange.dedup));
             self.garbage.push(Box::new(window));

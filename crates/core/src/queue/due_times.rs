@@ -18,7 +18,7 @@ pub(crate) fn age_key(due_at: Timestamp) -> u64 {
 impl StateMachine {
     /// Restarts the age of a message.
     pub(crate) fn restart_age(&mut self, queue: QueueId, position: u64) {
-        if self.rules.has(OldRule::NoDueTimes) {
+        if self.rules.has(OldRule::DueTimesForgotten) {
             return;
         }
         let now = self.now;

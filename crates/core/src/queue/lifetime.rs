@@ -54,7 +54,10 @@ impl StateMachine {
 
     /// The expiry of an `auto_delete` queue may be due to its last consumer, which a wait does not undo.
     fn counts_waits_as_use(&self, id: QueueId) -> bool {
-        !self.rules.has(OldRule::IdleWhileLeaseWaits) && !self.existing_queue(id).head.settings.auto_delete
+        if self.rules.has(OldRule::IdleWhileLeaseWaits) {
+            return false;
+        }
+        !self.existing_queue(id).head.settings.auto_delete
     }
 
     pub(crate) fn last_consumer_left(&mut self, id: QueueId, ending: Ending) {

@@ -74,7 +74,7 @@ impl StateMachine {
         let mut settings = Settings::default().patched(patch);
         let by_default = self.type_by_default(name.vhost(), patch);
         settings.two_priorities |= by_default == Some(QueueType::Quorum);
-        if !self.rules.has(OldRule::QueueTypeNotStored) {
+        if !self.rules.has(OldRule::QueueTypeDerived) {
             settings.queue_type = by_default.or(Some(settings.type_of_queue()));
         }
         settings.offset_min = Some(first_offset(self.index)).filter(|it| *it > 0 && settings.is_stream());

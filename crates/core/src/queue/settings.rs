@@ -142,8 +142,8 @@ impl Settings {
 }
 
 impl SettingsPatch {
-    /// The settings for arguments that machine version 2 ignores. A queue may have been declared with those arguments
-    /// under that version, so a declare does not compare these settings, and adds them to a queue that lacks them.
+    /// The settings for arguments that release 0.2.0 ignores. A queue may have been declared with those arguments
+    /// by that release, so a declare does not compare these settings, and adds them to a queue that lacks them.
     pub(crate) fn adopted(&self) -> Self {
         Self {
             two_priorities: self.two_priorities,

@@ -131,11 +131,13 @@ impl StateMachine {
         user: Option<&Owner>,
     ) -> bool {
         let known = self.queue_named(queue).and_then(|id| self.named_reader(id, name));
-        !self.rules.has(OldRule::ReadersWithoutOwners)
-            && known.is_some_and(|reader| match reader.owner.as_deref() {
-                Some(owner) => user != Some(owner),
-                None => change.overrides_offset(),
-            })
+        if self.rules.has(OldRule::ReadersWithoutOwners) {
+            return false;
+        }
+        known.is_some_and(|reader| match reader.owner.as_deref() {
+            Some(owner) => user != Some(owner),
+            None => change.overrides_offset(),
+        })
     }
 
     /// See [`Command::ChangeReaderAs`](crate::command::Command::ChangeReaderAs).

@@ -133,7 +133,7 @@ impl Queue {
             return Some((OVERDUE, RemovalReason::Deleted));
         }
         let later = stream.tally.minus(first.tally());
-        let has_grace = settings.is_stream() && !rules.has(OldRule::NoRetentionGrace);
+        let has_grace = settings.is_stream() && !rules.has(OldRule::StreamDropsAtOnce);
         match bytes_max.and_then(|max| later.bytes.checked_sub(max)) {
             Some(excess) if later.count > 0 && has_grace && excess < RETENTION_GRACE_BYTES => {
                 Some((first.at.after(RETENTION_GRACE), RemovalReason::Dropped))

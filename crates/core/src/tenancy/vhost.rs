@@ -59,7 +59,7 @@ impl StateMachine {
     #[must_use]
     pub fn default_queue_type(&self, vhost: &str) -> Option<QueueType> {
         let global = self.access.parameters.get(DEFAULT_QUEUE_TYPE);
-        let global = global.filter(|_| !self.rules.has(OldRule::NoGlobalQueueType));
+        let global = global.filter(|_| !self.rules.has(OldRule::GlobalQueueTypeIgnored));
         let is_global = |it: &QueueType| global.is_some_and(|json| *json == format!("\"{}\"", it.name()));
         let own = self.vhost_info(vhost).and_then(|info| info.default_queue_type);
         own.or_else(|| [QueueType::Quorum, QueueType::Stream].into_iter().find(is_global))

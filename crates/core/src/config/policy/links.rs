@@ -43,9 +43,10 @@ impl StateMachine {
             .policies
             .in_vhost(vhost.as_str())
             .map(|compiled| &*compiled.policy);
-        !self.rules.has(OldRule::PlacementIgnoresLinks)
-            && self.placement_index.has_placed_in(vhost)
-            && policies.chain(new).any(Policy::has_target)
+        if self.rules.has(OldRule::PlacementIgnoresLinks) {
+            return false;
+        }
+        self.placement_index.has_placed_in(vhost) && policies.chain(new).any(Policy::has_target)
     }
 
     /// Whether a policy names this as a target, while the policies of its vhost are still being applied.

@@ -210,12 +210,15 @@ impl StateMachine {
 
     /// A policy that is no larger than the one it replaces always fits.
     fn check_pattern_states(&self, new: &Compiled) -> Result<(), Rejection> {
+        if self.rules.has(OldRule::PolicyLimitsUnshared) {
+            return Ok(());
+        }
         let PolicyId { vhost, kind, name } = &new.policy.id;
         let states = |compiled: &Compiled| compiled.pattern.states();
         let more =
             states(new).saturating_sub(self.policies.get(vhost.as_str(), *kind, name).map_or(0, states));
         let used: u64 = self.policies.in_vhost(vhost.as_str()).map(states).sum();
-        if !self.rules.has(OldRule::PolicyLimitsUnshared) && more > 0 && used + more > POLICY_STATES_MAX {
+        if more > 0 && used + more > POLICY_STATES_MAX {
             return Err(Rejection::LimitExceeded(format!(
                 "{POLICY_STATES_MAX} automaton states in the policies of one vhost; clear some, or lower the counts of their repeats"
             )));

@@ -130,7 +130,7 @@ subject!(Settings);
 subject!(ExchangeSettings);
 
 impl Settings {
-    /// The type of the queue. One that was declared under `OldRule::QueueTypeNotStored` has none stored, and its declared settings show it.
+    /// The type of the queue. One that was declared under `OldRule::QueueTypeDerived` has none stored, and its declared settings show it.
     #[must_use]
     pub fn type_of_queue(&self) -> QueueType {
         self.queue_type

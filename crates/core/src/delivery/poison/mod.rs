@@ -117,7 +117,7 @@ impl StateMachine {
     }
 
     pub(crate) fn allowed(&self, queue: &Queue, recipient: Recipient) -> Allowed {
-        if !queue.isolated.is_empty() && !self.is_allowed_in_v2(queue, recipient) {
+        if !queue.isolated.is_empty() && !self.is_allowed_by_unbounded_isolation(queue, recipient) {
             return Allowed::Nothing;
         }
         // A pulled lease is tied to no connection.

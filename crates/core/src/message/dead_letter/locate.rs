@@ -72,7 +72,7 @@ impl StateMachine {
     #[inline]
     pub(crate) fn locates_targets(&self) -> bool {
         self.shard_role.is_some()
-            && !self.rules.has(OldRule::LetterTargetsNotLocated)
+            && !self.rules.has(OldRule::MissingTargetsAssumedAbsent)
             && !mutant!("dead-letter-skips-other-placement")
     }
 

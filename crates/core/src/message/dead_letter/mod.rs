@@ -324,7 +324,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// What is known of how a message was published. The incomplete headers of `OldRule::RoutingInfoInRecords` count only under that rule.
+    /// What is known of how a message was published. The headers that `OldRule::RoutingInfoInRecords` kept are incomplete,
+    /// so they count only under that rule.
     fn published<'a>(&self, letter: &'a Record, fields: Option<&'a Fields>) -> AsPublished<'a> {
         // That rule kept the keys of `BCC` only here.
         let extra_keys = letter.history().map_or(&[][..], |history| &history.extra_keys);

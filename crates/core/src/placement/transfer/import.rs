@@ -38,8 +38,8 @@ impl StateMachine {
             return Err(invalid("copy", "the move of this copy is not running".to_owned()));
         }
         let mut queues = import.items.iter().filter_map(|Item(piece)| piece.queue());
-        if let Some(unknown) =
-            queues.find(|id| !self.rules.has(OldRule::ImportOfUnknownQueue) && !self.has_known(*id))
+        if let Some(unknown) = queues.find(|id| !self.has_known(*id))
+            && !self.rules.has(OldRule::ImportOfUnknownQueue)
         {
             let problem = format!(
                 "shard {} does not have the queue with id {}",
