@@ -11,8 +11,26 @@ use crate::batch::Batch;
 use crate::machine::state_machine::StateMachine;
 use crate::version::MachineVersion;
 
-/// The rules that no recorded log reaches, each with the test that covers it.
-const COVERED_ELSEWHERE: &[(OldRule, &str)] = &[];
+/// The rules that no recorded log reaches, in their order, each with the test in `tests/it` that covers it.
+const COVERED_ELSEWHERE: &[(OldRule, &str)] = &[
+    (OldRule::EarlyLettersDropped, "early_letters_dropped"),
+    (OldRule::BacklogEndsWithQueue, "backlog_ends_with_queue"),
+    (
+        OldRule::AssignmentUnlimited,
+        "a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restore",
+    ),
+    (OldRule::PartialRevisionForgotten, "partial_revision_forgotten"),
+    (
+        OldRule::PropertiesCountAsBody,
+        "the_limit_on_ready_bytes_counts_bodies_also_of_earlier_messages",
+    ),
+    (OldRule::DelayQueueForgetsCancels, "delay_queue_forgets_cancels"),
+    (OldRule::StreamCountsBeyondLimit, "stream_counts_beyond_limit"),
+    (
+        OldRule::SetupRecordWithinLimit,
+        "the_record_of_the_set_up_has_room_beyond_the_parameters_of_clients",
+    ),
+];
 
 /// The logs of each released version, from version 1 on.
 const LOGS: [&[u8]; MachineVersion::FLOOR.0 as usize] = [

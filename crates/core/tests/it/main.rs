@@ -9,6 +9,7 @@ mod golden;
 mod groups;
 mod lease_answers;
 mod log;
+mod old_rules;
 mod placements;
 mod properties;
 mod quantum;

@@ -15,7 +15,7 @@ use quorate_core::limits::{
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::PolicyKind;
-use quorate_core::{Applied, StateMachine, invariants};
+use quorate_core::{Applied, MachineVersion, StateMachine, invariants};
 
 use crate::log::{Log, SESSION, attach, patch, queue, subscribe};
 use crate::queue_rules::policies::policy;
@@ -52,7 +52,11 @@ fn publish(name: &str, message: NewMessage, count: usize) -> Command {
 
 /// The queue `jobs` is paused, and has more messages and more credit than one entry may use.
 fn deep_queue() -> Log {
-    let mut log = Log::new();
+    deep_queue_at(MachineVersion::NEWEST)
+}
+
+fn deep_queue_at(version: MachineVersion) -> Log {
+    let mut log = Log::at(version);
     log.declare("jobs", patch!(overflow: Overflow::DropHead));
     log.declare("other", patch!());
     log.run(subscribe(ConsumerId(9), "other", 1, false));
@@ -105,6 +109,10 @@ fn a_queue_that_continues_in_the_next_entry_is_not_reported_as_empty() {
 #[test]
 fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restore() {
     for command in [pause(false), update(patch!(ready_max: Some(0)))] {
+        let mut at_once = deep_queue_at(MachineVersion(3));
+        apply(&mut at_once, command.clone());
+        assert_eq!(at_once.counts("jobs").ready, 0);
+
         let mut log = deep_queue();
         assert_eq!(apply(&mut log, command).events.len(), ASSIGNED_PER_ENTRY_MAX);
         assert_eq!(log.broker.next_deadline(), Some(log.broker.now()));
@@ -114,7 +122,7 @@ fn a_deep_queue_is_delivered_or_trimmed_over_several_entries_also_after_a_restor
         apply(&mut log, next.clone());
         support::apply(&mut restored, log.now, next);
         assert_eq!(restored.state_hash(), log.broker.state_hash());
-        assert_eq!(log.counts("jobs").ready, 0);
+        assert_eq!(log.counts("jobs"), at_once.counts("jobs"));
         assert_eq!(log.counts("other").leased, 1);
     }
 }

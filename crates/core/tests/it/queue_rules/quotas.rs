@@ -10,7 +10,7 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, Timestamp, UserName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::quota::{Quota, QuotaOwner};
-use quorate_core::{Meta, invariants, limits};
+use quorate_core::{MachineVersion, Meta, invariants, limits};
 
 use crate::log::{Log, SESSION, message};
 
@@ -23,7 +23,7 @@ fn quotas_refuse_exactly_what_machine_version_2_refuses() {
     for seed in 0..60 {
         eprintln!("seed {seed}");
         let mut random = Random(TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]));
-        let (mut broker, mut held) = (Log::at(quorate_core::MachineVersion(3)).broker, Vec::new());
+        let (mut broker, mut held) = (Log::at(MachineVersion(3)).broker, Vec::new());
         for entry in 0..200 {
             let commands = (0..random.pick(&[1, 4, 12])).map(|_| random.command(&mut held));
             let requests: Vec<_> = commands.map(|command| Request { id: None, command }).collect();
@@ -165,13 +165,13 @@ fn the_record_of_the_set_up_has_room_beyond_the_parameters_of_clients() {
         let json = Some("1".to_owned());
         Command::ChangeAccess(Box::new(AccessChange::SetParameter { name, json }))
     };
-    let mut log = Log::new();
-    for number in 0..limits::PARAMETERS_MAX {
-        crate::support::apply(&mut log.broker, log.now, set(number.to_string()));
+    for (version, has_room) in [(MachineVersion::V6, false), (MachineVersion::V7, true)] {
+        let mut log = Log::at(version);
+        for number in 0..limits::PARAMETERS_MAX {
+            crate::support::apply(&mut log.broker, log.now, set(number.to_string()));
+        }
+        assert!(log.outcome(set("more".to_owned())).is_err());
+        let record = set(format!("{}step", quorate_core::access::SETUP_PARAMETER_PREFIX));
+        assert_eq!(log.outcome(record).is_ok(), has_room);
     }
-    assert!(log.outcome(set("more".to_owned())).is_err());
-    log.run(set(format!(
-        "{}step",
-        quorate_core::access::SETUP_PARAMETER_PREFIX
-    )));
 }

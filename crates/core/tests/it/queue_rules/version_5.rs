@@ -1,6 +1,7 @@
 //! Timed-out consumers, lines of waiting dead letters, limits on bodies, the global queue type, forks and the rule on logins.
 
 use bytes::Bytes;
+use quorate_core::MachineVersion;
 use quorate_core::access::{AccessChange, GUEST, LoginRule};
 use quorate_core::batch::{self, Batch};
 use quorate_core::command::{
@@ -131,16 +132,18 @@ fn a_full_target_holds_up_only_its_own_dead_letters_and_keeps_their_order() {
 #[test]
 fn the_limit_on_ready_bytes_counts_bodies_also_of_earlier_messages() {
     for overflow in [Overflow::DropHead, Overflow::Reject] {
-        let mut log = Log::new();
-        log.declare("jobs", patch!(overflow: overflow));
-        (0..3).for_each(|_| log.publish_content(200, 100));
-        let (name, settings) = (queue("jobs"), patch!(ready_bytes_max: Some(1_000)));
-        log.run(Command::UpdateQueue {
-            name,
-            settings: Box::new(settings),
-        });
-        (0..9).for_each(|_| log.publish_content(200, 100));
-        assert_eq!(log.counts("jobs").ready, 10, "{overflow:?}");
+        for (version, expected) in [(MachineVersion(4), 3), (MachineVersion::NEWEST, 10)] {
+            let mut log = Log::at(version);
+            log.declare("jobs", patch!(overflow: overflow));
+            (0..3).for_each(|_| log.publish_content(200, 100));
+            let (name, settings) = (queue("jobs"), patch!(ready_bytes_max: Some(1_000)));
+            log.run(Command::UpdateQueue {
+                name,
+                settings: Box::new(settings),
+            });
+            (0..9).for_each(|_| log.publish_content(200, 100));
+            assert_eq!(log.counts("jobs").ready, expected, "{version}, {overflow:?}");
+        }
     }
 }
 
