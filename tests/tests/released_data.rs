@@ -2,6 +2,7 @@
 //!
 //! The samples have delays, TTLs and schedules. So the nodes' clocks start one day after a sample was written, whatever the date.
 
+mod clusters;
 mod version_4;
 mod version_5;
 mod version_6;
