@@ -3,6 +3,7 @@
 use std::assert_matches;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use quorate_core::WallOffset;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_client::PeerClient;
 use quorate_proto::v1::cluster_client::ClusterClient;
@@ -100,14 +101,24 @@ async fn a_quorum_of_clocks_is_near_this_one() {
     let mut cluster = Cluster::running(3, |_| {}).await;
     cluster.propose(&[declare()]).await;
     let leader = cluster.leader().await;
-    let sampled = cluster.places[leader].node().sample_time(None).await.unwrap();
+    let sampled = cluster.places[leader]
+        .node()
+        .sample_time(WallOffset::default())
+        .await
+        .unwrap();
     assert!((started..=wall() + 1).contains(&sampled.0));
 
     // One of three is no quorum.
     for other in (0..3).filter(|at| *at != leader) {
         cluster.places[other].kill().await;
     }
-    assert_eq!(cluster.places[leader].node().sample_time(None).await, None);
+    assert_eq!(
+        cluster.places[leader]
+            .node()
+            .sample_time(WallOffset::default())
+            .await,
+        None
+    );
     cluster.shutdown().await;
 }
 
@@ -134,7 +145,7 @@ async fn a_snapshot_that_is_not_what_was_sent_is_not_installed() {
     let before = node.status();
     let empty = {
         let mut image = Vec::new();
-        let view = quorate_core::StateMachine::before_log().snapshot();
+        let view = quorate_core::StateMachine::new().snapshot();
         view.write(&mut |piece: &[u8]| {
             image.extend_from_slice(piece);
             Ok::<_, std::convert::Infallible>(())
@@ -142,7 +153,7 @@ async fn a_snapshot_that_is_not_what_was_sent_is_not_installed() {
         .unwrap();
         image
     };
-    let meta: Vec<u8> = include_str!("../../src/samples/snapshot_meta_v1.hex")
+    let meta: Vec<u8> = include_str!("../../src/store/samples/snapshot_meta_v1.hex")
         .trim()
         .as_bytes()
         .chunks(2)

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_core::MachineVersion;
 use quorate_core::command::{Command, NewMessage, Publish, Request};
 use quorate_core::ids::{NodeId, QueueName, Timestamp};
 use quorate_core::{StateMachine, batch};
@@ -133,9 +134,18 @@ impl Cluster {
         .await
     }
 
+    /// Upgrades a new cluster first, as a node's first entry does. Below the floor it would write no snapshot.
     async fn propose(&self, command: Command, contents: &[Bytes]) -> Proposed {
+        let to = MachineVersion::FLOOR;
+        if self.nodes().all(|node| node.status().machine_version < to) {
+            self.commit(Command::Upgrade { to }, &[]).await;
+        }
+        self.commit(command, contents).await
+    }
+
+    async fn commit(&self, command: Command, contents: &[Bytes]) -> Proposed {
         let entry = batch::encode(
-            quorate_core::MachineVersion::FLOOR,
+            MachineVersion::FLOOR,
             Timestamp(1_000),
             &[Request { id: None, command }],
             contents,

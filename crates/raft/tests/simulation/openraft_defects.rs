@@ -51,7 +51,7 @@ fn snapshot_up_to(last: EntryId, envelope: wire::Envelope) -> Vec<wire::Snapshot
         image.extend_from_slice(piece);
         Ok::<_, Infallible>(())
     };
-    StateMachine::before_log().snapshot().write(&mut sink).unwrap();
+    StateMachine::new().snapshot().write(&mut sink).unwrap();
     let membership = (vec![vec![node]], vec![(node, "n", "client", "peer")]);
     let meta = (1_u8, Some((term, node, index)), None::<()>, membership);
     let begin = wire::SnapshotBegin {

@@ -30,9 +30,10 @@ impl Snapshot {
     /// # Panics
     ///
     /// If the state is below [the floor](MachineVersion::FLOOR), whose frames only earlier releases can write.
+    /// One without any entry has none of those.
     pub fn write<E>(&self, sink: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         assert!(
-            self.version >= MachineVersion::FLOOR,
+            self.version >= MachineVersion::FLOOR || self.root.index == 0,
             "a group writes no snapshot under machine version {}",
             self.version
         );

@@ -2,7 +2,8 @@
 
 use std::assert_matches;
 
-use quorate_core::{MachineVersion, RestoreError, StateMachine, UnsupportedVersion};
+use quorate_core::ids::Timestamp;
+use quorate_core::{MachineVersion, Meta, RestoreError, StateMachine, UnsupportedVersion};
 
 use crate::support;
 
@@ -30,7 +31,10 @@ fn a_snapshot_that_cannot_be_restored_says_why() {
 #[test]
 #[should_panic = "no snapshot under machine version 1"]
 fn no_snapshot_is_written_below_the_floor() {
-    support::image(&StateMachine::before_log());
+    let mut state = StateMachine::before_log();
+    let (index, at, digest) = (1, Timestamp(1), 0);
+    let _ = state.apply(Meta { index, at, digest }, &[], &[]);
+    support::image(&state);
 }
 
 #[test]
