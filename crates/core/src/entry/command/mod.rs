@@ -575,3 +575,19 @@ impl Command {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Variants are added last. One without an arm in `machine_version` would stop the nodes of the last release.
+    #[test]
+    fn the_last_command_has_its_machine_version() {
+        let unknown = serde::de::value::StrDeserializer::<serde::de::value::Error>::new("");
+        let variants = Command::deserialize(unknown).unwrap_err().to_string();
+        assert!(
+            variants.ends_with("`ChangeReaderAs`"),
+            "give the new command an arm in `machine_version`, and name it here"
+        );
+    }
+}
