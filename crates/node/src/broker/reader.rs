@@ -23,7 +23,7 @@ use crate::groups::RaftGroups;
 use crate::net::growth::{Counted, Kind};
 use crate::net::memory::Charge;
 use crate::requests::{Requester, StreamMessage, StreamRead};
-use crate::services::claim::{Claim, ReaderName, Standing};
+use crate::services::claim::{Claim, ClaimState, ReaderName};
 use crate::services::readers::{ListedReader, ReaderProgress};
 
 /// The header that a [`StreamFilter`] selects by.
@@ -95,7 +95,7 @@ pub struct StreamReader {
     /// When it got its last page, and whether that was full.
     last_page: Option<(Instant, bool)>,
     /// Of a named reader.
-    standing: Option<watch::Receiver<Standing>>,
+    standing: Option<watch::Receiver<ClaimState>>,
     /// Of a named reader that is active.
     claim: Option<Claim>,
     _counted: Counted,
@@ -168,7 +168,7 @@ impl Broker {
             };
             if let Some(standing) = &mut reader.standing {
                 let started = standing
-                    .wait_for(|standing| !matches!(standing, Standing::Starting))
+                    .wait_for(|standing| !matches!(standing, ClaimState::Starting))
                     .await
                     .map(drop);
                 started.map_err(|_| BrokerError::ShuttingDown)?;
@@ -255,7 +255,7 @@ impl StreamReader {
             if let (Some(standing), None) = (&mut self.standing, &self.claim) {
                 let has_turn = async {
                     standing
-                        .wait_for(|standing| !matches!(standing, Standing::Waiting))
+                        .wait_for(|standing| !matches!(standing, ClaimState::Waiting))
                         .await
                         .map(drop)
                 };
@@ -292,9 +292,9 @@ impl StreamReader {
     /// end of the stream, so that it has no lag.
     fn follow_claim(&mut self, extent: Extent) -> Result<bool, BrokerError> {
         let claim = match self.standing.as_ref().map(|standing| standing.borrow().clone()) {
-            Some(Standing::Failed(error)) => return Err(error),
-            Some(Standing::Active(claim)) => Some(claim),
-            Some(Standing::Starting | Standing::Waiting) | None => None,
+            Some(ClaimState::Failed(error)) => return Err(error),
+            Some(ClaimState::Active(claim)) => Some(claim),
+            Some(ClaimState::Starting | ClaimState::Waiting) | None => None,
         };
         let is_other = claim.as_ref().map(Claim::token) != self.claim.as_ref().map(Claim::token);
         if is_other {

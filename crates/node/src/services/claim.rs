@@ -64,7 +64,7 @@ struct Acks {
 
 /// The state of a reader's name.
 #[derive(Clone, Debug)]
-pub(crate) enum Standing {
+pub(crate) enum ClaimState {
     Starting,
     Waiting,
     Active(Claim),
@@ -156,13 +156,13 @@ impl Unsettled {
 
 impl ReaderName {
     /// Starts the task. It stores the last offset and frees the name when the receiver is dropped.
-    pub(crate) fn hold(self, requester: &Requester) -> watch::Receiver<Standing> {
-        let (standing, receiver) = watch::channel(Standing::Starting);
+    pub(crate) fn hold(self, requester: &Requester) -> watch::Receiver<ClaimState> {
+        let (standing, receiver) = watch::channel(ClaimState::Starting);
         let requester = requester.without_expiry();
         tokio::spawn(async move {
             while !standing.is_closed() {
                 if let Err(error) = self.take_turn(&requester, &standing).await {
-                    standing.send_replace(Standing::Failed(error));
+                    standing.send_replace(ClaimState::Failed(error));
                     return;
                 }
             }
@@ -174,7 +174,7 @@ impl ReaderName {
     async fn take_turn(
         &self,
         requester: &Requester,
-        standing: &watch::Sender<Standing>,
+        standing: &watch::Sender<ClaimState>,
     ) -> Result<(), BrokerError> {
         let id = SessionId(rand::random::<u64>().max(1));
         let requester = &requester.for_connection(id);
@@ -185,7 +185,10 @@ impl ReaderName {
                     break;
                 }
                 standing.send_if_modified(|standing| {
-                    !matches!(std::mem::replace(standing, Standing::Waiting), Standing::Waiting)
+                    !matches!(
+                        std::mem::replace(standing, ClaimState::Waiting),
+                        ClaimState::Waiting
+                    )
                 });
                 tokio::time::sleep(STORE_EVERY).await;
             }
@@ -203,7 +206,7 @@ impl ReaderName {
             failed = session.wait_for_event(false) => failed,
             ended = self.claim_and_store(requester, id, standing) => ended,
         };
-        if let Standing::Active(claim) = standing.send_replace(Standing::Waiting) {
+        if let ClaimState::Active(claim) = standing.send_replace(ClaimState::Waiting) {
             claim.0.has_ended.store(true, Ordering::Relaxed);
             let store = self.store_command(requester, &claim);
             // Discarded: without it, the next reader repeats the last messages. The end of the session follows it.
@@ -217,7 +220,7 @@ impl ReaderName {
         &self,
         requester: &Requester,
         session: SessionId,
-        standing: &watch::Sender<Standing>,
+        standing: &watch::Sender<ClaimState>,
     ) -> Result<(), BrokerError> {
         let caller = requester.login().rights()?.reader_caller(&self.queue);
         execute(requester, self.command(requester, self.claim(session), &caller)).await?;
@@ -225,7 +228,7 @@ impl ReaderName {
             return Ok(());
         };
         let claim = Claim::new(session, caller, reader.offset);
-        standing.send_replace(Standing::Active(claim.clone()));
+        standing.send_replace(ClaimState::Active(claim.clone()));
         while let Some(reader) = self.held_by(requester, session) {
             // It has another user's name only for as long as it may configure the stream.
             if reader.owner.is_some() && reader.owner.as_deref() != claim.0.caller.user.as_ref() {
@@ -286,10 +289,10 @@ impl ReaderName {
 }
 
 /// Waits until the reader is dropped, and its client has settled or given up its deliveries.
-async fn reader_ended(standing: &watch::Sender<Standing>) {
+async fn reader_ended(standing: &watch::Sender<ClaimState>) {
     standing.closed().await;
     let last = standing.borrow().clone();
-    if let Standing::Active(claim) = last {
+    if let ClaimState::Active(claim) = last {
         wait::at_most(SETTLE_WITHIN, claim.0.deliveries.closed()).await;
     }
 }
