@@ -17,10 +17,8 @@ use quorate_tests::{faults, program};
 
 use super::Sample;
 use crate::placements;
-use crate::upgrade::{NEWEST, wait_for_version};
+use crate::upgrade::{FLOOR, NEWEST, wait_for_version};
 
-/// The machine version that a majority of the voters reaches without the others.
-const FLOOR: u32 = 6;
 /// The names of a sample's archives.
 const VOTERS: [&str; 3] = ["lagging", "follower", "leader"];
 

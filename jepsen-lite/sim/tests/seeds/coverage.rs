@@ -86,7 +86,7 @@ fn run_twice(seed: u64) -> BTreeSet<String> {
 
 /// The variants of the state machine's `Command`.
 fn commands() -> impl Iterator<Item = &'static str> {
-    let source = include_str!("../../../../crates/core/src/command/mod.rs");
+    let source = include_str!("../../../../crates/core/src/entry/command/mod.rs");
     let (_, variants) = source
         .split_once("pub enum Command {")
         .expect("the enum is in that file");
