@@ -260,9 +260,12 @@ impl Requester {
     /// Retries across a change of leader, for the time of an election.
     async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
         let is_write = matches!(query, Query::Redrive { .. } | Query::Undo { .. });
-        // Names would add to the bytes of each message that is delivered or moved.
+        // Names would add to the bytes of each message that is delivered, leased or moved.
         let encoding = match query {
-            Query::Content { .. } | Query::Chunks { .. } | Query::Export { .. } => Encoding::Positional,
+            Query::Content { .. }
+            | Query::Chunks { .. }
+            | Query::Export { .. }
+            | Query::Outstanding { .. } => Encoding::Positional,
             _ => self.groups().encoding(),
         };
         let extension = match query {
