@@ -6,7 +6,7 @@ use http_body_util::{BodyExt as _, Limited};
 use hyper::Uri;
 use quorate_core::issuer::{Fetched, IssuerSettings, SigningKey};
 use quorate_tls::{Connector, http};
-use reqwest::header::ACCEPT;
+use reqwest::header::{ACCEPT, HOST};
 use reqwest::{Body, Client, StatusCode};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
@@ -159,7 +159,10 @@ async fn read(file: &str) -> Result<Vec<u8>, String> {
 
 async fn get_json(client: &Client, url: &str, bearer: Option<&str>) -> Result<Value, String> {
     https(url)?;
-    let mut request = client.get(url).header(ACCEPT, "application/json, */*");
+    // A provider may name itself after the host, so that is sent as it is written, also with a default port.
+    let uri: Uri = url.parse().expect("it is an address");
+    let host = uri.authority().map_or("", |authority| authority.as_str());
+    let mut request = (client.get(url).header(HOST, host)).header(ACCEPT, "application/json, */*");
     if let Some(bearer) = bearer {
         request = request.bearer_auth(bearer);
     }
