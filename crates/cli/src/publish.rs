@@ -201,6 +201,7 @@ async fn publish_many(
     );
     let (start, mut reported) = (Instant::now(), Instant::now());
     let shows_progress = !context.output.is_json() && (args.lines || std::io::stderr().is_terminal());
+    let mut next_number = 1;
     for (number, body) in bodies.map_while(|body| body.map_err(|failure| input = Err(failure)).ok()) {
         while let (must_wait, Some((number, confirm))) =
             (confirms.len() > CONFIRMS_KEPT, confirms.front_mut())
@@ -220,10 +221,14 @@ async fn publish_many(
             break;
         }
         confirms.push_back((number, publisher.send(message(args, body)).await));
+        next_number = number + 1;
         if shows_progress && reported.elapsed() >= PROGRESS_EVERY {
             note!("{} published, at {} {number}", tally.published, tally.unit);
             reported = Instant::now();
         }
+    }
+    if input.is_err() {
+        tally.first_unsent = Some(next_number);
     }
     for (number, confirm) in confirms {
         tally.add(number, confirm.await);
@@ -242,7 +247,11 @@ async fn publish_many(
         || tally.to_text(&args.subject(), elapsed),
     )?;
     match &tally.first_error {
-        None => input,
+        None => input.inspect_err(|_| {
+            if tally.published > 0 && !context.output.is_json() {
+                note!("stopped: nothing was sent from {} {next_number} on", tally.unit);
+            }
+        }),
         Some(error) => Err(Failure::Partly {
             class: tally.worst,
             message: tally.failure_text(error),

@@ -65,6 +65,22 @@ async fn bodies_come_from_arguments_pipes_and_lines() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn malformed_text_in_a_later_piece_names_the_first_line_that_was_not_sent() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare jobs")?;
+    let lines = format!("{:1000}.\n", "").repeat(100);
+    let (code, error) = piped(
+        &cluster,
+        "publish jobs --lines",
+        &[lines.as_bytes(), b"caf\xe9\n"].concat(),
+    )?;
+    let stored = cluster.client().await?.describe_queue("jobs").await?.counts.ready;
+    let stopped = format!("nothing was sent from line {} on", stored + 1);
+    assert!(code == Some(USAGE) && error.contains(&stopped), "{error}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn lines_may_end_with_cr_and_be_utf16_with_a_mark() -> Result<()> {
     let cluster = Cluster::start(1).await?;
     one(&cluster, "queue declare jobs")?;
