@@ -95,7 +95,7 @@ pub struct StreamReader {
     /// When it got its last page, and whether that was full.
     last_page: Option<(Instant, bool)>,
     /// Of a named reader.
-    standing: Option<watch::Receiver<ClaimState>>,
+    claim_state: Option<watch::Receiver<ClaimState>>,
     /// Of a named reader that is active.
     claim: Option<Claim>,
     _counted: Counted,
@@ -144,7 +144,7 @@ impl Broker {
             let mut reader = StreamReader {
                 _counted: self.groups().growth().add(Kind::Readers)?,
                 listed: self.services.readers.add(id, listed_as, offset)?,
-                standing: options.reader.map(|reader| {
+                claim_state: options.reader.map(|reader| {
                     let (queue, stream) = (name.clone(), id);
                     ReaderName {
                         queue,
@@ -166,9 +166,9 @@ impl Broker {
                 page_bytes: PAGE_BYTES_MIN,
                 last_page: None,
             };
-            if let Some(standing) = &mut reader.standing {
-                let started = standing
-                    .wait_for(|standing| !matches!(standing, ClaimState::Starting))
+            if let Some(claim_state) = &mut reader.claim_state {
+                let started = claim_state
+                    .wait_for(|claim_state| !matches!(claim_state, ClaimState::Starting))
                     .await
                     .map(drop);
                 started.map_err(|_| BrokerError::ShuttingDown)?;
@@ -230,7 +230,7 @@ impl StreamReader {
     /// Of a named reader: the token of its claim, or 0 while it waits for its name.
     #[must_use]
     pub fn token(&self) -> Option<u64> {
-        (self.standing.is_some()).then(|| self.claim.as_ref().map_or(0, Claim::token))
+        (self.claim_state.is_some()).then(|| self.claim.as_ref().map_or(0, Claim::token))
     }
 
     /// Listings count a page as read when the next one is asked for. A gateway that passes a page on slowly can say more.
@@ -252,10 +252,10 @@ impl StreamReader {
             self.listed.progress.reach(self.offset);
             self.follow_pace();
             self.give_way().await;
-            if let (Some(standing), None) = (&mut self.standing, &self.claim) {
+            if let (Some(claim_state), None) = (&mut self.claim_state, &self.claim) {
                 let has_turn = async {
-                    standing
-                        .wait_for(|standing| !matches!(standing, ClaimState::Waiting))
+                    claim_state
+                        .wait_for(|claim_state| !matches!(claim_state, ClaimState::Waiting))
                         .await
                         .map(drop)
                 };
@@ -291,7 +291,11 @@ impl StreamReader {
     /// Takes the current claim of a named reader, and its offset. Returns whether that is another one. A waiting reader stays at the
     /// end of the stream, so that it has no lag.
     fn follow_claim(&mut self, extent: Extent) -> Result<bool, BrokerError> {
-        let claim = match self.standing.as_ref().map(|standing| standing.borrow().clone()) {
+        let claim = match self
+            .claim_state
+            .as_ref()
+            .map(|claim_state| claim_state.borrow().clone())
+        {
             Some(ClaimState::Failed(error)) => return Err(error),
             Some(ClaimState::Active(claim)) => Some(claim),
             Some(ClaimState::Starting | ClaimState::Waiting) | None => None,

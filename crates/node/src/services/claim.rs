@@ -157,12 +157,12 @@ impl Unsettled {
 impl ReaderName {
     /// Starts the task. It stores the last offset and frees the name when the receiver is dropped.
     pub(crate) fn hold(self, requester: &Requester) -> watch::Receiver<ClaimState> {
-        let (standing, receiver) = watch::channel(ClaimState::Starting);
+        let (claim_state, receiver) = watch::channel(ClaimState::Starting);
         let requester = requester.without_expiry();
         tokio::spawn(async move {
-            while !standing.is_closed() {
-                if let Err(error) = self.take_turn(&requester, &standing).await {
-                    standing.send_replace(ClaimState::Failed(error));
+            while !claim_state.is_closed() {
+                if let Err(error) = self.take_turn(&requester, &claim_state).await {
+                    claim_state.send_replace(ClaimState::Failed(error));
                     return;
                 }
             }
@@ -174,7 +174,7 @@ impl ReaderName {
     async fn take_turn(
         &self,
         requester: &Requester,
-        standing: &watch::Sender<ClaimState>,
+        claim_state: &watch::Sender<ClaimState>,
     ) -> Result<(), BrokerError> {
         let id = SessionId(rand::random::<u64>().max(1));
         let requester = &requester.for_connection(id);
@@ -184,9 +184,9 @@ impl ReaderName {
                 if !self.is_taken(requester) {
                     break;
                 }
-                standing.send_if_modified(|standing| {
+                claim_state.send_if_modified(|claim_state| {
                     !matches!(
-                        std::mem::replace(standing, ClaimState::Waiting),
+                        std::mem::replace(claim_state, ClaimState::Waiting),
                         ClaimState::Waiting
                     )
                 });
@@ -196,17 +196,17 @@ impl ReaderName {
         };
         let (_, mut session) = tokio::select! {
             biased;
-            () = standing.closed() => return Ok(()),
+            () = claim_state.closed() => return Ok(()),
             opened = turn => opened?,
         };
         let result = tokio::select! {
             biased;
-            () = reader_ended(standing) => Ok(()),
+            () = reader_ended(claim_state) => Ok(()),
             // It has no consumers, and this keeps it attached.
             failed = session.wait_for_event(false) => failed,
-            ended = self.claim_and_store(requester, id, standing) => ended,
+            ended = self.claim_and_store(requester, id, claim_state) => ended,
         };
-        if let ClaimState::Active(claim) = standing.send_replace(ClaimState::Waiting) {
+        if let ClaimState::Active(claim) = claim_state.send_replace(ClaimState::Waiting) {
             claim.0.has_ended.store(true, Ordering::Relaxed);
             let store = self.store_command(requester, &claim);
             // Discarded: without it, the next reader repeats the last messages. The end of the session follows it.
@@ -220,7 +220,7 @@ impl ReaderName {
         &self,
         requester: &Requester,
         session: SessionId,
-        standing: &watch::Sender<ClaimState>,
+        claim_state: &watch::Sender<ClaimState>,
     ) -> Result<(), BrokerError> {
         let caller = requester.login().rights()?.reader_caller(&self.queue);
         execute(requester, self.command(requester, self.claim(session), &caller)).await?;
@@ -228,7 +228,7 @@ impl ReaderName {
             return Ok(());
         };
         let claim = Claim::new(session, caller, reader.offset);
-        standing.send_replace(ClaimState::Active(claim.clone()));
+        claim_state.send_replace(ClaimState::Active(claim.clone()));
         while let Some(reader) = self.held_by(requester, session) {
             // It has another user's name only for as long as it may configure the stream.
             if reader.owner.is_some() && reader.owner.as_deref() != claim.0.caller.user.as_ref() {
@@ -289,9 +289,9 @@ impl ReaderName {
 }
 
 /// Waits until the reader is dropped, and its client has settled or given up its deliveries.
-async fn reader_ended(standing: &watch::Sender<ClaimState>) {
-    standing.closed().await;
-    let last = standing.borrow().clone();
+async fn reader_ended(claim_state: &watch::Sender<ClaimState>) {
+    claim_state.closed().await;
+    let last = claim_state.borrow().clone();
     if let ClaimState::Active(claim) = last {
         wait::at_most(SETTLE_WITHIN, claim.0.deliveries.closed()).await;
     }
