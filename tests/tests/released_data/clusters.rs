@@ -68,6 +68,40 @@ async fn a_cluster_of_0_6_0_opens_with_any_majority() -> Result<()> {
     opens_with_any_majority("0.6.0").await
 }
 
+/// Two voters are killed as soon as one is elected, and again as soon as one has the floor. Another majority then goes on.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_cluster_that_is_killed_around_its_upgrade_loses_nothing() -> Result<()> {
+    let sample = Sample::named("clusters/0.5.0")?;
+    let mut cluster = start(&sample, VOTERS, 3).await?;
+    // That start has only given the nodes their ports.
+    cluster.kill_together(&[0, 1, 2]).await?;
+    for (node, voter) in VOTERS.into_iter().enumerate() {
+        fs::remove_dir_all(cluster.node_dir(node))?;
+        sample.unpack(&format!("{voter}.tar.gz"), node)?;
+    }
+    for (nodes, needs_floor) in [([1, 2], false), ([0, 2], true)] {
+        ensure!(cluster.start_together(&nodes).await?.is_empty());
+        let is_reached = async || {
+            for node in nodes {
+                let details = cluster.details(node).await.ok()?;
+                if details.status.role == "leader" && (!needs_floor || details.machine_version >= FLOOR) {
+                    return Some(());
+                }
+            }
+            None
+        };
+        cluster.wait_until("a leader", is_reached).await?;
+        cluster.kill_together(&nodes).await?;
+    }
+    ensure!(cluster.start_together(&[0, 1]).await?.is_empty());
+    cluster.leader().await?;
+    cluster.restart(2).await?;
+    cluster.ready().await?;
+    let mut contents = holds_the_messages(&cluster, &sample, "0.5.0").await?;
+    all_voters_serve(&cluster, &mut contents).await
+}
+
 async fn opens_with_any_majority(release: &str) -> Result<()> {
     opens_with_all(release).await.context("with all voters")?;
     for missing in VOTERS {
