@@ -91,10 +91,9 @@ async fn a_shard_keeps_the_version_of_the_root_that_another_node_holds_back() ->
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QUORATE_BIN_SKIPPED"]
 async fn a_cluster_that_skips_a_release_upgrades_only_by_a_full_stop() -> Result<()> {
-    let old =
-        std::env::var_os("QUORATE_BIN_SKIPPED").context("QUORATE_BIN_SKIPPED must name an older binary")?;
-    let (old, new) = (PathBuf::from(old), program::path()?);
+    let (old, new) = (skipped()?, program::path()?);
     let mut cluster = Cluster::builder(3).binary(&old).start().await?;
+    cluster.set_env(0, "QUORATE_THREADS", "1");
     let run_old =
         |cluster: &Cluster, arguments| program::of(&old, &cluster.endpoints().join(","), arguments)?.exits(0);
     run_old(&cluster, &["queue", "declare", "jobs"])?;
@@ -104,13 +103,17 @@ async fn a_cluster_that_skips_a_release_upgrades_only_by_a_full_stop() -> Result
     let refused = cluster.restart(0).await.expect_err("older members run");
     assert!(refused.to_string().contains("exit status: 2"), "{refused}");
     assert!(fs::read_to_string(cluster.log_file(0))?.contains("stop all nodes"));
+
+    // A node that starts before the older members exits when they return.
+    cluster.kill_together(&[1, 2]).await?;
+    cluster.restart(0).await?;
+    ensure!(cluster.start_together(&[1, 2]).await?.is_empty());
+    assert_eq!(cluster.wait_exit(0).await?.code(), Some(2));
     cluster.set_binary(0, &old);
     cluster.restart(0).await?;
     cluster.ready().await?;
 
-    for node in 0..3 {
-        cluster.kill(node).await?;
-    }
+    cluster.kill_together(&[0, 1, 2]).await?;
     for node in 0..2 {
         cluster.set_binary(node, &new);
         cluster.restart(node).await?;
@@ -335,6 +338,13 @@ async fn run_released_commands(cluster: &Cluster) -> Result<()> {
 
 fn released() -> Result<PathBuf> {
     let path = std::env::var_os("QUORATE_BIN_OLD").context("QUORATE_BIN_OLD must name a released binary")?;
+    Ok(path.into())
+}
+
+/// A release before the last one.
+fn skipped() -> Result<PathBuf> {
+    let path =
+        std::env::var_os("QUORATE_BIN_SKIPPED").context("QUORATE_BIN_SKIPPED must name an older binary")?;
     Ok(path.into())
 }
 

@@ -22,14 +22,9 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Open(#[from] quorate_storage::OpenError),
-    /// A running member, named here, does not support [the floor](MachineVersion::FLOOR) of machine versions.
-    #[error(
-        "node {0} is running, and does not support machine version {floor}; this node can still go back. Either stop all \
-         nodes and start them with this release, or first upgrade all nodes to the release before it, without \
-         --machine-version-max",
-        floor = MachineVersion::FLOOR
-    )]
-    OlderMember(String),
+    /// The cluster still runs an older release.
+    #[error(transparent)]
+    OlderMember(#[from] OlderMember),
     /// The recovery that was asked for does not fit the data directory or the running nodes. Nothing was changed.
     #[error("{0}")]
     RecoveryRefused(String),
@@ -98,6 +93,9 @@ pub enum Failure {
     /// The cluster has moved to a machine version that this program does not have.
     #[error(transparent)]
     Version(UnsupportedVersion),
+    /// The cluster still runs an older release.
+    #[error(transparent)]
+    OlderMember(OlderMember),
     /// This node's replica of a shard has failed.
     #[error(
         "the replica of shard {shard} has failed: {cause}. If only this replica is damaged, delete shards/{shard}-* in \
@@ -114,6 +112,16 @@ pub enum Failure {
     #[error("consensus cannot go on: {0}")]
     Consensus(String),
 }
+
+/// A running member, named here, does not support [the floor](MachineVersion::FLOOR) of machine versions.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "node {0} is running, and does not support machine version {floor}; this node can still go back. Either stop all \
+     nodes and start them with this release, or first upgrade all nodes to the release before it, without \
+     --machine-version-max",
+    floor = MachineVersion::FLOOR
+)]
+pub struct OlderMember(pub String);
 
 /// Not every member is known to support a machine version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -94,7 +94,7 @@ pub use environment::time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};
 pub use environment::transport;
 pub use environment::transport::Transport;
 pub use error::{
-    ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
+    ContentError, Failure, MembershipError, OlderMember, ProposeError, ReadError, StartError, UpgradeBlocked,
 };
 pub use health::{DiskOperation, Health, STALLED_AFTER, SUSPECT_AFTER, Wait, Waits};
 pub use machine::divergence::Divergence;

@@ -173,6 +173,7 @@ pub(crate) fn stopped(failure: &Failure) -> Fatal {
         Failure::Version(_) | Failure::Damaged(_) | Failure::Forked { .. } | Failure::Superseded(_) => {
             Exit::Data
         }
+        Failure::OlderMember(_) => Exit::Usage,
         Failure::Removed => Exit::Identity,
         Failure::Consensus(_) | Failure::Recovering(_) => Exit::Node,
     };

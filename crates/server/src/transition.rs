@@ -1,7 +1,7 @@
 //! A node's steps in the [transition](Transition) from release 0.6.0, whose nodes have no secret and admit anonymous clients.
 //!
 //! The node agrees to machine version 7, which ends plain text between nodes and any rollback, only after two checks. It must lock
-//! no client out unasked, and every member must have its secret.
+//! no client out unasked, and every member must have its secret. The upgrade of older data to the floor waits for the first check too.
 
 use std::path::Path;
 use std::time::Duration;
@@ -141,7 +141,7 @@ async fn check_logins(config: &Config, transition: &Transition, broker: &Broker)
     if !config.checks_former_clients || broker.machine_version() >= Transition::ENDS_AT {
         return Ok(());
     }
-    broker.caught_up_once().await;
+    broker.catch_up().await;
     if !transition.is_running() {
         return Ok(());
     }
@@ -162,7 +162,7 @@ async fn check_logins(config: &Config, transition: &Transition, broker: &Broker)
     }
     Err(Fatal::usage(format!(
         "these users have no permissions, which since release 0.7.0 hold without `auth enable` too: {names}. Nothing was upgraded. \
-         Give each its permissions with `quorate permission set USER`, or delete it, while release 0.6.0 runs. To refuse them \
+         Give each its permissions with `quorate permission set USER`, or delete it, while the former release runs. To refuse them \
          now, start this node with --open=false; on a network, that also refuses all clients without a login"
     )))
 }

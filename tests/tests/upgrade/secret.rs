@@ -9,7 +9,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::{faults, program};
 use quorate_tls::ClusterSecret;
 
-use super::{NEWEST, released, wait_for_version};
+use super::{NEWEST, released, skipped, wait_for_version};
 use crate::security::cluster_secret::{Secrets, pending_secret, refuses_a_stranger};
 use crate::security::logged;
 
@@ -242,4 +242,26 @@ async fn a_start_that_exits_refuses_no_occurrence_of_the_released_binary() -> Re
     cluster.ready().await?;
     assert_eq!(client.get_schedule("poll").await?.counts.refused, 0);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_SKIPPED"]
+async fn a_node_that_skips_a_release_checks_its_logins_before_it_upgrades_the_data() -> Result<()> {
+    let (old, new, secrets) = (skipped()?, program::path()?, Secrets::new()?);
+    let mut cluster = secrets.on_a_network(1)?.binary(&old).start().await?;
+    cluster.set_binary(0, &new);
+    // It may exit before this has seen it listen.
+    if cluster.restart(0).await.is_ok() {
+        ensure!(cluster.wait_exit(0).await?.code() == Some(2));
+    }
+    logged(&cluster, 0, "Nothing was upgraded").await?;
+
+    cluster.set_binary(0, &old);
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+
+    cluster.set_binary(0, &new);
+    cluster.set_env(0, "QUORATE_OPEN", "true");
+    cluster.restart(0).await?;
+    wait_for_version(&cluster, NEWEST).await
 }

@@ -15,6 +15,8 @@ use crate::common::error::BrokerError;
 /// The record of a step has its newest inputs, up to this many.
 const INPUTS_MAX: usize = 32;
 
+const CATCH_UP_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
 /// A step that a cluster takes once for each input.
 #[derive(Clone, Copy, Debug)]
 pub enum SetupStep {
@@ -58,6 +60,14 @@ impl Broker {
             .await
             .is_err()
         {}
+    }
+
+    /// Waits for a leader, and applies what is committed then. It needs no new entry, so it also ends below the floor of
+    /// machine versions.
+    pub async fn catch_up(&self) {
+        while self.root().catch_up().await.is_err() {
+            tokio::time::sleep(CATCH_UP_AGAIN_AFTER).await;
+        }
     }
 
     /// Applies what is committed now, unless there is no leader.

@@ -13,17 +13,16 @@ use crate::shard::batcher::Proposal;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// For a new leader below the floor: waits for a majority, and until no member of an older release runs.
+/// For a new leader below the floor. It logs the reasons for waiting that last for more than a moment.
 pub(super) async fn wait_until_floor_is_allowed(consensus: &Consensus) {
-    let mut logged = None;
+    let (mut previous, mut logged) = (None, None);
     while let Err(blocked) = consensus.allow_upgrade(MachineVersion::FLOOR).await {
-        if logged.as_ref() != Some(&blocked) {
-            tracing::warn!(
-                "serving no client until a majority runs this release, and no node an older one: {}",
-                blocked.reasons.join("; ")
-            );
-            logged = Some(blocked);
+        let reasons = Some(blocked.reasons.join("; "));
+        if reasons == previous && reasons != logged {
+            tracing::warn!(reasons, "serving no client until the data is upgraded");
+            logged.clone_from(&reasons);
         }
+        previous = reasons;
         tokio::time::sleep(ASK_EVERY).await;
     }
 }

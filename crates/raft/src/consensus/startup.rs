@@ -288,9 +288,14 @@ async fn start_raft(
         requires_login: is_root && config.requires_login,
         has_default_name: config.has_default_name,
     };
-    if is_root && let Err(error) = membership.check_members_reach_floor().await {
-        let _ = membership.raft.shutdown().await;
-        return Err(error);
+    if is_root && membership.state.is_below_floor() {
+        // openraft publishes the members only once its core runs.
+        let is_running = membership.raft.with_raft_state(|_| ()).await;
+        is_running.map_err(|error| StartError::Raft(error.to_string()))?;
+        if let Err(older) = membership.check_members_reach_floor(&membership.survey().await) {
+            let _ = membership.raft.shutdown().await;
+            return Err(older.into());
+        }
     }
     Ok(membership)
 }

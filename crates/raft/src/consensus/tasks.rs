@@ -102,9 +102,7 @@ impl Tasks {
             self.findings,
             self.divergence,
         );
-        inner.spawn(fail_with(Arc::downgrade(inner), async {
-            Some(Failure::Version(monitor.await))
-        }));
+        inner.spawn(fail_with(Arc::downgrade(inner), async { Some(monitor.await) }));
         let mut forked = shared.forked.subscribe();
         inner.spawn(fail_with(Arc::downgrade(inner), async move {
             forked.wait_for(Option::is_some).await.ok()?.clone()

@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_core::UnsupportedVersion;
 use quorate_core::ids::{NodeId, ShardId};
 use quorate_storage::LogStats;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::environment::time::QuorumClock;
+use crate::error::Failure;
 use crate::machine::divergence::{self, Divergence};
 use crate::members::addresses::Addresses;
 use crate::members::membership::Membership;
@@ -56,14 +56,14 @@ struct FlushTimes {
     means: VecDeque<(Instant, Duration)>,
 }
 
-/// Returns when a member has a machine version that this node cannot apply.
+/// Returns when the machine versions of this node and of a member do not fit together.
 pub(crate) async fn run(
     cluster: Membership,
     peer_list: Vec<String>,
     mut second_cluster: SecondCluster,
     findings: watch::Sender<Findings>,
     diverged: watch::Sender<Option<Divergence>>,
-) -> UnsupportedVersion {
+) -> Failure {
     let mut addresses = Addresses::new(cluster.clone(), peer_list);
     let mut leader_indexes = VecDeque::new();
     let (mut alarm_rounds, mut flushes) = (0, FlushTimes::default());
@@ -71,6 +71,9 @@ pub(crate) async fn run(
     loop {
         tokio::time::sleep(ASK_EVERY).await;
         let survey = cluster.survey().await;
+        if let Err(older) = cluster.check_members_reach_floor(&survey) {
+            return Failure::OlderMember(older);
+        }
         if cluster.identity.shard == ShardId::ROOT {
             report_links(&cluster, &survey);
         }
@@ -108,7 +111,7 @@ pub(crate) async fn run(
         });
 
         if let Err(unsupported) = divergence::update(&cluster, &survey, &diverged).await {
-            return unsupported;
+            return Failure::Version(unsupported);
         }
         addresses.update(&survey).await;
 

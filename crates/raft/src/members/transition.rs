@@ -24,6 +24,9 @@ use crate::network::pool::Pool;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
+/// The hold of a node that has just entered the transition.
+const UNCHECKED: &str = "has not checked its links and logins yet";
+
 /// A node's part in the transition. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Transition(Arc<Mutex<Stage>>);
@@ -54,7 +57,7 @@ impl Transition {
     pub fn begin(&self) {
         let mut stage = self.0.lock();
         if *stage == Stage::New {
-            let hold = Some("has not checked its links and logins yet".to_owned());
+            let hold = Some(UNCHECKED.to_owned());
             *stage = Stage::Running { hold };
         }
     }
@@ -83,6 +86,11 @@ impl Transition {
     pub fn end(&self) {
         let has_run = self.has_run();
         self.set(Stage::Over { has_run });
+    }
+
+    /// Whether the node has entered the transition, and has not set a stage since.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.hold().is_some_and(|hold| hold == UNCHECKED)
     }
 
     /// See [`Stage::Running`].

@@ -14,8 +14,9 @@ use quorate_proto::internal as wire;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::consensus::reads;
-use crate::error::{MembershipError, StartError, UpgradeBlocked};
+use crate::error::{MembershipError, OlderMember, UpgradeBlocked};
 use crate::members::membership::Membership;
+use crate::members::survey::Survey;
 use crate::members::transition::Transition;
 
 pub(crate) struct Versions {
@@ -45,11 +46,11 @@ fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
 
 impl Membership {
     /// The newest version that this node agrees to for its group. A shard's never passes the root's, because until that is
-    /// raised any node may be rolled back, or be given a replica. The floor is the exception.
+    /// raised any node may be rolled back, or be given a replica.
     pub(crate) fn version_max(&self) -> MachineVersion {
         match self.identity.shard {
             ShardId::ROOT => self.versions.own_max,
-            _ => (self.groups.root_version().max(MachineVersion::FLOOR)).min(self.versions.own_max),
+            _ => self.versions.own_max.min(self.groups.root_version()),
         }
     }
 
@@ -86,6 +87,15 @@ impl Membership {
         if version == Transition::ENDS_AT && self.identity.shard == ShardId::ROOT {
             reasons.extend(holds.iter().map(|(label, hold)| format!("node {label} {hold}")));
         }
+        // The node may yet exit and tell its operator to go back.
+        let is_unchecked = self
+            .pool
+            .transport()
+            .transition()
+            .is_some_and(Transition::is_unchecked);
+        if version == MachineVersion::FLOOR && is_unchecked {
+            reasons.push(format!("node {label} has not checked its logins yet"));
+        }
         if !reasons.is_empty() {
             return Err(UpgradeBlocked { version, reasons });
         }
@@ -93,18 +103,17 @@ impl Membership {
         Ok(())
     }
 
-    /// Refuses to start beside a running member that cannot reach the floor. This node would serve no client meanwhile.
-    pub(crate) async fn check_members_reach_floor(&self) -> Result<(), StartError> {
-        if !self.state.is_below_floor() {
+    /// Refuses to run below the floor beside a member that cannot reach it. This node would serve no client, and as the
+    /// leader it would stop the whole cluster. Once any member has the floor, the older one exits instead.
+    pub(crate) fn check_members_reach_floor(&self, survey: &Survey) -> Result<(), OlderMember> {
+        let answers = || (survey.peers.iter()).filter_map(|peer| Some((peer, peer.hello.as_ref()?)));
+        let is_upgraded = !self.state.is_below_floor()
+            || answers().any(|(_, hello)| from_wire(hello.machine_version) >= MachineVersion::FLOOR);
+        if is_upgraded || self.identity.shard != ShardId::ROOT {
             return Ok(());
         }
-        let is_older = |hello: &wire::HelloResponse| *supported(hello).end() < MachineVersion::FLOOR;
-        let peers = self.survey().await.peers;
-        match peers
-            .iter()
-            .find(|peer| peer.hello.as_ref().is_some_and(is_older))
-        {
-            Some(peer) => Err(StartError::OlderMember(peer.label())),
+        match answers().find(|(_, hello)| *supported(hello).end() < MachineVersion::FLOOR) {
+            Some((peer, _)) => Err(OlderMember(peer.label())),
             None => Ok(()),
         }
     }

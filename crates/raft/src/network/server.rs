@@ -119,6 +119,11 @@ impl PeerService {
         }
         let sender_found_at = self.meet(request).unwrap_or_default();
         let initialized = self.raft.is_initialized().await.map_err(|e| stopped(&e))?;
+        // A member follows its leader through every version up to the floor. A new node joins no cluster below the floor.
+        let oldest_version = match initialized {
+            true => MachineVersion::default(),
+            false => MachineVersion::FLOOR,
+        };
         let member = &self.identity.member;
         let seen = self.seen.lock().clone();
         let state = self.state.broker.read();
@@ -138,7 +143,7 @@ impl PeerService {
             seen: seen.ids.into_iter().collect(),
             peers: seen.peers,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            machine_version_min: MachineVersion::FLOOR.0.into(),
+            machine_version_min: oldest_version.0.into(),
             machine_version_max: self.machine_version_max.0.into(),
             machine_version: state.machine_version().0.into(),
             sender_found_at,

@@ -63,6 +63,9 @@ const LARGE_IMAGE_BYTES: u64 = 32 << 20;
 /// The directory is measured this often.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
+const BELOW_FLOOR: &str = "this node has the data of an older release, and writes no snapshot until a leader has upgraded it; \
+    if there will be no leader, take the backup with that release";
+
 /// Runs until the node stops.
 pub(crate) async fn run(cluster: Membership, config: Config) {
     let (raft, shared) = (cluster.raft.clone(), Arc::clone(&cluster.state));
@@ -232,10 +235,11 @@ fn excess_bytes_max(shared: &Shared, config: &Config, written_at: Instant) -> u6
 /// Writes a snapshot that includes at least everything applied so far, and returns its index.
 pub(crate) async fn write(raft: &Raft, shared: &Shared) -> Result<u64, String> {
     if shared.is_below_floor() {
-        return Err(
-            "this node has no data of the current release yet; wait until the cluster has a leader"
-                .to_owned(),
-        );
+        return match shared.broker.read().index() {
+            // A new replica has nothing to save.
+            0 => Ok(0),
+            _ => Err(BELOW_FLOOR.to_owned()),
+        };
     }
     let wanted = shared.applied().map_or(0, |id| id.index);
     let mut metrics = raft.data_metrics();
