@@ -191,6 +191,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     tokio::select! {
         biased;
         set_up = Box::pin(set_up) => set_up?,
+        never = first_user::explain_waiting(&broker) => never,
         failed = &mut closing => return Err(failed),
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         at_once = signals.at_once() => return Err(at_once),
