@@ -61,7 +61,8 @@ pub(crate) struct Reports {
 pub(crate) struct NodeReport {
     /// The node's incarnation and a counter, which order its reports.
     number: (u64, u64),
-    /// The node is shutting down, has diverged, is past a watermark or is slow or half broken, so it should get no leadership.
+    /// The node is shutting down, has diverged, is below the floor, is past a watermark or is slow or half broken, so it
+    /// should get no leadership.
     pub(crate) is_unfit: bool,
     pub(crate) replicas: BTreeMap<ShardId, ReplicaReport>,
     lags: BTreeMap<ShardId, Lags>,
@@ -268,6 +269,7 @@ impl RaftGroups {
             number: (self.root().consensus.incarnation().0, count),
             is_unfit: self.is_draining()
                 || self.root().check_not_diverged().is_err()
+                || self.root().is_below_floor()
                 || self.root().consensus.is_reluctant()
                 || self.0.is_past_watermark.load(Ordering::Relaxed),
             replicas,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_core::command::{Command, Request};
 use quorate_core::{MachineVersion, StateMachine};
 use quorate_raft::Consensus;
+use tokio::time::Instant;
 
 use crate::common::error::BrokerError;
 use crate::shard::Shard;
@@ -13,9 +14,14 @@ use crate::shard::batcher::Proposal;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// For a new leader below the floor. It logs the reasons for waiting that last for more than a moment.
+/// A leader that cannot upgrade its group to the floor for this long hands over.
+const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
+
+/// For a new leader below the floor. It logs the reasons for waiting that last for more than a moment. If they go on,
+/// it hands over, because a member of the last release can serve under the version in force.
 pub(super) async fn wait_until_floor_is_allowed(consensus: &Consensus) {
     let (mut previous, mut logged) = (None, None);
+    let mut hand_over_at = Instant::now() + HAND_OVER_AFTER;
     while let Err(blocked) = consensus.allow_upgrade(MachineVersion::FLOOR).await {
         let reasons = Some(blocked.reasons.join("; "));
         if reasons == previous && reasons != logged {
@@ -23,6 +29,11 @@ pub(super) async fn wait_until_floor_is_allowed(consensus: &Consensus) {
             logged.clone_from(&reasons);
         }
         previous = reasons;
+        if Instant::now() >= hand_over_at {
+            // Discarded: without a successor this node stays the leader, and tries again.
+            drop(consensus.transfer_leader(None).await);
+            hand_over_at = Instant::now() + HAND_OVER_AFTER;
+        }
         tokio::time::sleep(ASK_EVERY).await;
     }
 }

@@ -352,8 +352,8 @@ fn divide(prefetch: u32, shares: &[Share], now: Instant) -> Vec<u32> {
 mod tests {
     use quorate_core::outcome::Rejection;
 
-    use super::super::division::LEND_AFTER;
     use super::*;
+    use crate::services::session::division::LEND_AFTER;
 
     const CONSUMER: ConsumerId = ConsumerId(1);
 

@@ -468,8 +468,8 @@ fn divide(total: u32, shares: &[Share], now: Instant) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::division::LEND_AFTER;
     use super::*;
+    use crate::services::session::division::LEND_AFTER;
 
     fn known(credit: u32, has_backlog: bool) -> Share {
         Share {
