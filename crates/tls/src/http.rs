@@ -7,7 +7,7 @@ use std::error::Error;
 use std::io;
 use std::sync::Arc;
 
-use reqwest::{Client, ClientBuilder, redirect, retry};
+use reqwest::{Client, ClientBuilder, Response, redirect, retry};
 use tokio_rustls::rustls::RootCertStore;
 
 use crate::{Connector, failed_handshake};
@@ -26,6 +26,24 @@ pub fn client(tls: &Connector) -> ClientBuilder {
 /// A client for `http` URLs. It trusts no certificate.
 pub fn plain_client() -> ClientBuilder {
     client(&Connector::new(RootCertStore::empty(), None))
+}
+
+/// Reads the body of a response.
+///
+/// # Errors
+///
+/// If it is incomplete, or has more than `bytes_max` bytes.
+pub async fn body(mut response: Response, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await.map_err(cause)? {
+        body.extend_from_slice(&chunk);
+        if body.len() > bytes_max {
+            return Err(io::Error::other(format!(
+                "the response exceeds {bytes_max} bytes"
+            )));
+        }
+    }
+    Ok(body)
 }
 
 /// Why a request failed, without its URL, which may have a secret. A failed handshake gives the error of

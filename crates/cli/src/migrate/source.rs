@@ -210,18 +210,13 @@ impl Source {
             .build()?
             .get(format!("{scheme}://{}{}/api/{path}", url.address(), url.prefix));
         let response = request.basic_auth(user, Some(password)).send().await;
-        let mut response = response.map_err(|error| match error {
+        let response = response.map_err(|error| match error {
             _ if error.is_timeout() => anyhow!("it does not answer"),
             _ if error.is_connect() => anyhow!(http::cause(error)),
             _ => anyhow!(http::cause(error))
                 .context("no HTTP response came; check the port, and http or https"),
         })?;
-        let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(http::cause)? {
-            body.extend_from_slice(&chunk);
-            anyhow::ensure!(body.len() <= RESPONSE_BYTES_MAX, "its response exceeds 1 GiB");
-        }
-        Ok((response.status(), body))
+        Ok((response.status(), http::body(response, RESPONSE_BYTES_MAX).await?))
     }
 
     /// An idle AMQP connection to the vhost, or a new one.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use http_body_util::{BodyExt as _, Limited};
 use hyper::Uri;
+use hyper::http::uri::Authority;
 use quorate_core::issuer::{Fetched, IssuerSettings, SigningKey};
 use quorate_tls::{Connector, http};
 use reqwest::header::{ACCEPT, HOST};
-use reqwest::{Body, Client, StatusCode};
+use reqwest::{Client, RequestBuilder, StatusCode};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
@@ -94,6 +94,11 @@ fn without_query(url: &str) -> &str {
 
 /// Checks an address, and returns its `host:port`.
 pub(super) fn https(url: &str) -> Result<String, String> {
+    let at = https_authority(url)?;
+    Ok(format!("{}:{}", at.host(), at.port_u16().unwrap_or(443)))
+}
+
+fn https_authority(url: &str) -> Result<Authority, String> {
     let parsed = url
         .parse::<Uri>()
         .ok()
@@ -103,7 +108,7 @@ pub(super) fn https(url: &str) -> Result<String, String> {
         Some(at)
             if url.len() <= URL_BYTES_MAX && !at.host().is_empty() && at.as_str().bytes().all(is_plain) =>
         {
-            Ok(format!("{}:{}", at.host(), at.port_u16().unwrap_or(443)))
+            Ok(at.clone())
         }
         _ => Err(format!(
             "expected https://HOST/PATH without a login, of at most {URL_BYTES_MAX} bytes"
@@ -157,12 +162,14 @@ async fn read(file: &str) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-async fn get_json(client: &Client, url: &str, bearer: Option<&str>) -> Result<Value, String> {
-    https(url)?;
+fn request_for(client: &Client, url: &str) -> Result<RequestBuilder, String> {
     // A provider may name itself after the host, so that is sent as it is written, also with a default port.
-    let uri: Uri = url.parse().expect("it is an address");
-    let host = uri.authority().map_or("", |authority| authority.as_str());
-    let mut request = (client.get(url).header(HOST, host)).header(ACCEPT, "application/json, */*");
+    let host = https_authority(url)?;
+    Ok((client.get(url).header(HOST, host.as_str())).header(ACCEPT, "application/json, */*"))
+}
+
+async fn get_json(client: &Client, url: &str, bearer: Option<&str>) -> Result<Value, String> {
+    let mut request = request_for(client, url)?;
     if let Some(bearer) = bearer {
         request = request.bearer_auth(bearer);
     }
@@ -174,12 +181,9 @@ async fn get_json(client: &Client, url: &str, bearer: Option<&str>) -> Result<Va
         }
         status => return Err(format!("the answer is {status}")),
     }
-    let body = Limited::new(Body::from(response), RESPONSE_BYTES_MAX)
-        .collect()
-        .await;
-    let body =
-        body.map_err(|_| format!("the answer is incomplete, or exceeds {RESPONSE_BYTES_MAX} bytes"))?;
-    serde_json::from_slice(&body.to_bytes()).map_err(|_| "the answer is not JSON".to_owned())
+    let body = http::body(response, RESPONSE_BYTES_MAX).await;
+    serde_json::from_slice(&body.map_err(|error| error.to_string())?)
+        .map_err(|_| "the answer is not JSON".to_owned())
 }
 
 fn describe(error: reqwest::Error) -> String {
@@ -187,5 +191,20 @@ fn describe(error: reqwest::Error) -> String {
     match cause.kind() {
         std::io::ErrorKind::Unsupported => "the port does not answer in TLS".to_owned(),
         _ => cause.to_string().replace("--tls-ca", "the issuer's CA file"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_host_is_sent_as_it_is_written() {
+        let client = http::plain_client().build().unwrap();
+        let request = request_for(&client, "https://Login.Example:443/realm")
+            .unwrap()
+            .build()
+            .unwrap();
+        assert_eq!(request.headers()[HOST], "Login.Example:443");
     }
 }
