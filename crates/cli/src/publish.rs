@@ -248,8 +248,11 @@ async fn publish_many(
     )?;
     match &tally.first_error {
         None => input.inspect_err(|_| {
-            if tally.published > 0 && !context.output.is_json() {
-                note!("stopped: nothing was sent from {} {next_number} on", tally.unit);
+            if let Some(stop) = tally.stop_text()
+                && tally.published > 0
+                && !context.output.is_json()
+            {
+                note!("{stop}");
             }
         }),
         Some(error) => Err(Failure::Partly {
@@ -340,13 +343,18 @@ impl Tally {
                 messages(self.published_after_error)
             ));
         }
-        if let Some(number) = self.first_unsent {
-            text.push_str(&format!(
-                "; stopped: nothing was sent from {} {number} on",
-                self.unit
-            ));
+        if let Some(stop) = self.stop_text() {
+            text.push_str(&format!("; {stop}"));
         }
         text
+    }
+
+    fn stop_text(&self) -> Option<String> {
+        let number = self.first_unsent?;
+        Some(format!(
+            "stopped: nothing was sent from {} {number} on",
+            self.unit
+        ))
     }
 
     fn to_json(&self, subject: &Subject, elapsed: Duration) -> Value {
