@@ -157,7 +157,7 @@ async fn check_logins(config: &Config, transition: &Transition, broker: &Broker)
         return Ok(());
     };
     // After a full stop, the data of a node on loopback opens without a setting.
-    if config.node.logins.exposure == Exposure::Loopback && !broker.has_older_member().await {
+    if config.node.logins.exposure == Exposure::Loopback && !broker.has_member_of_last_release().await {
         return Ok(());
     }
     Err(Fatal::usage(format!(

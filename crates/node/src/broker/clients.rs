@@ -22,7 +22,7 @@ use crate::requests::Requester;
 use crate::services::registry::{ChannelStatus, ConnectionInfo, Registration};
 use crate::services::relay::{RelayedClient, is_relayed};
 use crate::services::session::Session;
-use crate::shard::BELOW_FLOOR;
+use crate::shard::AWAITS_UPGRADE;
 
 impl Broker {
     /// Checks that the caller may open a connection to the vhost.
@@ -113,10 +113,10 @@ impl Broker {
     ) -> Result<(Self, Requester, Registration), BrokerError> {
         self.requester.member().check_open()?;
         self.requester.login().confirm().await?;
-        if self.root().is_below_floor() {
+        if self.root().awaits_upgrade() {
             self.root().catch_up().await?;
-            if self.root().is_below_floor() {
-                return Err(BrokerError::UpgradePending(format!("this node {BELOW_FLOOR}")));
+            if self.root().awaits_upgrade() {
+                return Err(BrokerError::UpgradePending(format!("this node {AWAITS_UPGRADE}")));
             }
         }
         self.check_vhost(&vhost).await?;

@@ -171,8 +171,8 @@ impl Broker {
     }
 
     /// Whether a member that runs now cannot end the transition from release 0.6.0.
-    pub async fn has_older_member(&self) -> bool {
-        self.root().consensus.has_older_member().await
+    pub async fn has_member_of_last_release(&self) -> bool {
+        self.root().consensus.has_member_of_last_release().await
     }
 
     /// Waits until a machine version is in force on this node, for at most `within`.

@@ -269,7 +269,7 @@ impl RaftGroups {
             number: (self.root().consensus.incarnation().0, count),
             is_unfit: self.is_draining()
                 || self.root().check_not_diverged().is_err()
-                || self.root().is_below_floor()
+                || self.root().awaits_upgrade()
                 || self.root().consensus.is_reluctant()
                 || self.0.is_past_watermark.load(Ordering::Relaxed),
             replicas,

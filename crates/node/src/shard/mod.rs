@@ -75,8 +75,8 @@ use crate::common::error::BrokerError;
 /// How long a background task waits for one commit or read barrier, before the group's recent delay is added.
 pub(crate) const COMMIT_WITHIN: Duration = Duration::from_secs(2);
 
-/// Why a node that [is below the floor](Shard::is_below_floor) serves no client.
-pub(crate) const BELOW_FLOOR: &str =
+/// Why a node that [is below the floor](Shard::awaits_upgrade) serves no client.
+pub(crate) const AWAITS_UPGRADE: &str =
     "has the data of an older release, until a leader of this release upgrades it";
 
 pub(crate) struct Shard {
@@ -311,7 +311,7 @@ impl Shard {
     }
 
     /// Whether this member has applied only entries of a release before the last one. It then serves no client.
-    pub(crate) fn is_below_floor(&self) -> bool {
+    pub(crate) fn awaits_upgrade(&self) -> bool {
         (self.consensus)
             .with_state(|state| state.index() > 0 && state.machine_version() < MachineVersion::FLOOR)
     }
@@ -354,8 +354,8 @@ impl Shard {
         if status.state_index == 0 {
             return Err("has applied no command yet".to_owned());
         }
-        if self.is_below_floor() {
-            return Err(BELOW_FLOOR.to_owned());
+        if self.awaits_upgrade() {
+            return Err(AWAITS_UPGRADE.to_owned());
         }
         Ok(())
     }

@@ -108,8 +108,8 @@ impl Consensus {
 
     /// Whether a member that answers now cannot end the [transition](crate::Transition).
     #[inline(never)]
-    pub fn has_older_member(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.inner.membership.has_older_member())
+    pub fn has_member_of_last_release(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.inner.membership.has_member_of_last_release())
     }
 
     /// This node's clock.

@@ -24,9 +24,6 @@ use crate::network::pool::Pool;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// The hold of a node that has just entered the transition.
-const UNCHECKED: &str = "has not checked its links and logins yet";
-
 /// A node's part in the transition. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Transition(Arc<Mutex<Stage>>);
@@ -37,6 +34,9 @@ pub enum Stage {
     /// Nothing shows that its cluster has had an older release.
     #[default]
     New,
+    /// Its cluster may have nodes of an older release, and the node may yet exit because it would lock clients out. It agrees
+    /// to no upgrade.
+    Unchecked,
     /// Its cluster may have nodes of an older release.
     Running {
         /// Why the node does not agree to machine version 7 yet, as the words that follow its name.
@@ -57,8 +57,7 @@ impl Transition {
     pub fn begin(&self) {
         let mut stage = self.0.lock();
         if *stage == Stage::New {
-            let hold = Some(UNCHECKED.to_owned());
-            *stage = Stage::Running { hold };
+            *stage = Stage::Unchecked;
         }
     }
 
@@ -70,7 +69,7 @@ impl Transition {
     /// Whether the node's cluster may have nodes of an older release.
     #[must_use]
     pub fn is_running(&self) -> bool {
-        matches!(*self.0.lock(), Stage::Running { .. })
+        matches!(*self.0.lock(), Stage::Unchecked | Stage::Running { .. })
     }
 
     /// Whether the node is in the transition, or has been since its start.
@@ -78,7 +77,7 @@ impl Transition {
     pub fn has_run(&self) -> bool {
         matches!(
             *self.0.lock(),
-            Stage::Running { .. } | Stage::Over { has_run: true }
+            Stage::Unchecked | Stage::Running { .. } | Stage::Over { has_run: true }
         )
     }
 
@@ -88,15 +87,15 @@ impl Transition {
         self.set(Stage::Over { has_run });
     }
 
-    /// Whether the node has entered the transition, and has not set a stage since.
     pub(crate) fn is_unchecked(&self) -> bool {
-        self.hold().is_some_and(|hold| hold == UNCHECKED)
+        *self.0.lock() == Stage::Unchecked
     }
 
     /// See [`Stage::Running`].
     #[must_use]
     pub fn hold(&self) -> Option<String> {
         match &*self.0.lock() {
+            Stage::Unchecked => Some("has not checked its links and logins yet".to_owned()),
             Stage::Running { hold } => hold.clone(),
             Stage::New | Stage::Over { .. } => None,
         }

@@ -118,7 +118,7 @@ impl Membership {
         }
     }
 
-    pub(crate) async fn has_older_member(&self) -> bool {
+    pub(crate) async fn has_member_of_last_release(&self) -> bool {
         let peers = self.survey().await.peers;
         let mut answers = peers.iter().filter_map(|peer| peer.hello.as_ref());
         answers.any(|hello| *supported(hello).end() < Transition::ENDS_AT)

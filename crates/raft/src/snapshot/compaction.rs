@@ -63,7 +63,7 @@ const LARGE_IMAGE_BYTES: u64 = 32 << 20;
 /// The directory is measured this often.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
-const BELOW_FLOOR: &str = "this node has the data of an older release, and writes no snapshot until a leader has upgraded it; \
+const NO_SNAPSHOT_BELOW_FLOOR: &str = "this node has the data of an older release, and writes no snapshot until a leader has upgraded it; \
     if there will be no leader, take the backup with that release";
 
 /// Runs until the node stops.
@@ -238,7 +238,7 @@ pub(crate) async fn write(raft: &Raft, shared: &Shared) -> Result<u64, String> {
         return match shared.broker.read().index() {
             // A new replica has nothing to save.
             0 => Ok(0),
-            _ => Err(BELOW_FLOOR.to_owned()),
+            _ => Err(NO_SNAPSHOT_BELOW_FLOOR.to_owned()),
         };
     }
     let wanted = shared.applied().map_or(0, |id| id.index);

@@ -37,7 +37,12 @@ impl ClusterRecovery<'_> {
     pub(super) async fn plan_recovery(&self, lost: &[String]) -> Result<Result<Plan, NodeId>, BrokerError> {
         let members = self.groups().status().members;
         let all = Vec::from_iter(members.iter().map(|it| it.node_id));
-        let root = self.running_logs(ShardId::ROOT, &all).await;
+        let root = self
+            .groups()
+            .root()
+            .consensus
+            .running_logs(ShardId::ROOT, &all)
+            .await;
         let can_elect = root.can_elect();
         let best = root.0.iter().max_by_key(|(node, it)| {
             let leads_in = (can_elect && it.is_leading).then_some(it.term);
@@ -92,7 +97,12 @@ impl ClusterRecovery<'_> {
             let what = format!("shard {shard} to restart{}", cause.unwrap_or_default());
             return Ok(Some(ShardPlan::Waits(what)));
         }
-        let running = self.running_logs(shard, survivors).await;
+        let running = self
+            .groups()
+            .root()
+            .consensus
+            .running_logs(shard, survivors)
+            .await;
         // A replica that the root no longer lists is about to stop.
         let mut listed = running.clone();
         listed
@@ -113,10 +123,6 @@ impl ClusterRecovery<'_> {
                 Ok(None) => ShardPlan::Empty,
             },
         ))
-    }
-
-    async fn running_logs(&self, shard: ShardId, nodes: &[NodeId]) -> RunningLogs {
-        self.groups().root().consensus.running_logs(shard, nodes).await
     }
 }
 
