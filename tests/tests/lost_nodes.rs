@@ -64,6 +64,32 @@ async fn a_lost_majority_is_recovered_only_as_planned_and_the_command_can_be_rep
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_whose_set_up_needs_a_leader_is_recovered_and_serves_no_client_before() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    cluster.kill(1).await?;
+    let client = cluster.client().await?;
+    client.declare_queue("plain").send().await?;
+    spread(&client, "plain", 10).await?;
+    cluster.kill_together(&[0, 2]).await?;
+
+    let definitions = cluster.node_dir(0).with_extension("json");
+    fs::write(
+        &definitions,
+        r#"{"queues": [{"vhost": "/", "name": "defined", "durable": true}]}"#,
+    )?;
+    cluster.set_setting(0, "definitions", definitions.display().to_string());
+    cluster.restart(0).await?;
+
+    status_with(&cluster, "`quorate cluster recover --lost node-").await?;
+    let refused = run(&cluster, "placement list")?;
+    assert!(refused.error.contains("serves no clients until"), "{refused:?}");
+    run(&cluster, "cluster recover --lost node-1,node-2 --yes")?.exits(0)?;
+    assert_eq!(ready_messages(&cluster, "plain").await?, 10);
+    assert_eq!(ready_messages(&cluster, "defined").await?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_site_continues_from_the_best_standby_and_its_later_messages_are_salvaged_once() -> Result<()>
 {
     let mut cluster = Cluster::start(1).await?;

@@ -38,6 +38,9 @@ const RECHECK_EVERY: Duration = Duration::from_millis(200);
 /// After a login is revoked, the connection's streams have this long to report the reason before it closes.
 const CLOSE_AFTER: Duration = Duration::from_millis(400);
 
+const STATUS: &str = "/quorate.v1.Cluster/Status";
+const RECOVER: &str = "/quorate.v1.Cluster/RecoverCluster";
+
 /// A socket and its client's logins. It is closed when the client is silent, its last login is revoked, or a call
 /// outlasts the revocation of its login.
 pub(crate) struct Connection {
@@ -106,6 +109,27 @@ impl Client {
         }
     }
 
+    /// A call waits until the node has started, because the start may add users or require logins. The start needs a leader,
+    /// so a member serves the calls of a recovery meanwhile, to callers whom its cluster admits already.
+    async fn admit(
+        &self,
+        logins: &Logins,
+        path: &str,
+        authorization: Option<&[u8]>,
+    ) -> Result<Caller, BrokerError> {
+        let node = logins.anonymous();
+        if node.is_starting() {
+            if matches!(path, STATUS | RECOVER)
+                && node.status().cluster_id.is_some()
+                && let Ok(caller) = self.login(logins, path, authorization).await
+            {
+                return Ok(caller);
+            }
+            node.wait_started().await?;
+        }
+        self.login(logins, path, authorization).await
+    }
+
     async fn login(
         &self,
         logins: &Logins,
@@ -118,7 +142,7 @@ impl Client {
         };
         let login = match login {
             // The status of a node that waits to be added is open to all, and shows an operator why it cannot check a login.
-            Err(error @ BrokerError::NotCurrent) if path == "/quorate.v1.Cluster/Status" => {
+            Err(error @ BrokerError::NotCurrent) if path == STATUS => {
                 let anonymous = logins.anonymous();
                 anonymous.require_role(Role::User).map_err(|_| error)?;
                 Arc::new(anonymous.clone().into())
@@ -221,7 +245,7 @@ where
                 let uri = request.uri().clone();
                 let logins = client.logins.of_request(request.headers());
                 let caller = client
-                    .login(
+                    .admit(
                         logins,
                         uri.path(),
                         authorization.as_ref().map(HeaderValue::as_bytes),

@@ -194,20 +194,6 @@ pub(crate) fn record(operator: &Broker, step: SetupStep, input: String, is_newes
     })
 }
 
-/// Runs beside [`set_up`]. Says why clients get no answer, if there is no leader for long.
-pub(crate) async fn explain_waiting(broker: &Broker) -> ! {
-    if tokio::time::timeout(REPLICATED_WITHIN, broker.caught_up_once())
-        .await
-        .is_err()
-    {
-        tracing::warn!(
-            "serving no client until a leader has applied this node's first user and definitions; if a majority is lost \
-             for good, start it without those settings, and run `quorate cluster recover`"
-        );
-    }
-    std::future::pending().await
-}
-
 /// Gives a change some time to finish before clients are served. It goes on in the background in any case.
 pub(crate) async fn wait_if(is_waited_for: bool, change: JoinHandle<()>) {
     if is_waited_for {

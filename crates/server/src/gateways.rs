@@ -59,13 +59,13 @@ pub(crate) struct Listeners {
     http_has_metrics: bool,
     /// With their listener, unless they are served on `http`.
     rabbitmq_metrics: Option<(Option<Listener>, RabbitmqMetrics)>,
+    client: Listener,
+    client_aliases: ClientAliases,
     for_clients: ClientListeners,
 }
 
-/// All but the listener of health and metrics.
+/// The listeners that wait until the node has started.
 pub(crate) struct ClientListeners {
-    client: Listener,
-    client_aliases: ClientAliases,
     /// Their connections count against the limit of the client listener.
     others: Vec<(Protocol, Listener)>,
     settings: GatewaySettings,
@@ -111,15 +111,15 @@ impl Listeners {
         let http = Listener::new(http, limits.http).with_tls(tls, Port::Http);
         Ok(Self {
             rabbitmq_metrics: bind_rabbitmq_metrics(config, &http).await?,
+            client,
+            client_aliases: config.client_aliases.clone(),
             for_clients: ClientListeners {
-                client,
                 others,
                 settings: GatewaySettings {
                     amqp: config.amqp.clone(),
                     web: config.web.clone(),
                     rabbitmq_metrics: config.rabbitmq_metrics,
                 },
-                client_aliases: config.client_aliases.clone(),
             },
             http,
             http_has_metrics: config.http_has_metrics,
@@ -134,7 +134,7 @@ impl Listeners {
             .as_ref()
             .map(|(own, _)| own.as_ref().unwrap_or(&self.http));
         (
-            address(&self.for_clients.client),
+            address(&self.client),
             address(&self.http),
             // If a protocol has two listeners, the first wins.
             self.for_clients
@@ -147,9 +147,9 @@ impl Listeners {
         )
     }
 
-    /// Serves health and metrics, and returns the other listeners.
-    pub(crate) fn serve_health(self, broker: &Broker) -> (Gateways, ClientListeners) {
-        self.for_clients.client.announce(broker.sockets(), "grpc");
+    /// Serves health, metrics and gRPC, which holds clients' calls while the node is starting. Returns the other listeners.
+    pub(crate) fn serve_operator(self, broker: &Broker) -> (Gateways, ClientListeners) {
+        self.client.announce(broker.sockets(), "grpc");
         self.http.announce(broker.sockets(), "health");
         let (stop_pages, pages_stopped) = watch::channel(false);
         let stop = || Box::pin(told(pages_stopped.clone()));
@@ -183,10 +183,19 @@ impl Listeners {
                 Ok(())
             });
         }
+        let (stop_clients, clients_stopped) = watch::channel(false);
+        let grpc = quorate_gateway_grpc::serve(
+            self.client,
+            broker.clone(),
+            self.client_aliases,
+            told(clients_stopped),
+        );
+        let mut clients = JoinSet::new();
+        clients.spawn(async { grpc.await.map_err(|error| format!("client listener: {error}")) });
         let gateways = Gateways {
-            clients: JoinSet::new(),
+            clients,
             pages,
-            stop_clients: watch::Sender::new(false),
+            stop_clients,
             stop_pages,
         };
         (gateways, self.for_clients)
@@ -195,25 +204,17 @@ impl Listeners {
 
 impl Gateways {
     pub(crate) fn serve_clients(&mut self, listeners: ClientListeners, broker: &Broker) {
-        let (clients, clients_stopped) = (&mut self.clients, self.stop_clients.subscribe());
         for (protocol, listener) in listeners.others {
             if protocol != Protocol::Control {
                 listener.announce(broker.sockets(), protocol.row().name);
             }
-            let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
+            let (broker, stop) = (broker.clone(), Box::pin(told(self.stop_clients.subscribe())));
             let served = (protocol.row().serve)(listener, &listeners.settings, broker, stop);
-            clients.spawn(async {
+            self.clients.spawn(async {
                 served.await;
                 Ok(())
             });
         }
-        let grpc = quorate_gateway_grpc::serve(
-            listeners.client,
-            broker.clone(),
-            listeners.client_aliases,
-            told(clients_stopped),
-        );
-        clients.spawn(async { grpc.await.map_err(|error| format!("client listener: {error}")) });
     }
 
     /// Resolves when any gateway ends.

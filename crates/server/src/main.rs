@@ -178,9 +178,9 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
         control.write(config.data(), config.pid_file.as_deref()).await?;
     }
 
-    // Probes are answered while the first user waits for a leader.
+    // Probes and a recovery are served while the set-up waits for a leader.
     broker.set_starting(true);
-    let (mut gateways, for_clients) = listeners.serve_health(&broker);
+    let (mut gateways, for_clients) = listeners.serve_operator(&broker);
     let _security = security::start(&config, &node, hangups);
     let mut closing = Box::pin(security::close_peer_port(&config, &broker));
     let set_up = async {
@@ -191,7 +191,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     tokio::select! {
         biased;
         set_up = Box::pin(set_up) => set_up?,
-        never = first_user::explain_waiting(&broker) => never,
+        failed = gateways.failed() => return Err(failed),
         failed = &mut closing => return Err(failed),
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         at_once = signals.at_once() => return Err(at_once),

@@ -6,6 +6,7 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::Mutex;
 use quorate_core::command::Target;
 use quorate_core::ids::ZoneName;
+use tokio::sync::watch;
 
 use super::gauges::HeadTimestamps;
 use super::imports::ImportLocks;
@@ -46,7 +47,7 @@ pub(crate) struct Services {
     /// See [`Broker::caught_up`](super::Broker::caught_up).
     pub(super) has_caught_up: AtomicBool,
     /// See [`Broker::set_starting`](super::Broker::set_starting).
-    pub(super) is_starting: AtomicBool,
+    pub(super) is_starting: watch::Sender<bool>,
     /// Held during a salvage. It has the target that has refused the last one.
     pub(super) salvaging: tokio::sync::Mutex<Option<Target>>,
     pub(super) import_locks: ImportLocks,
@@ -80,7 +81,7 @@ impl Services {
             turns: Turns::default(),
             pauses: Pauses::default(),
             head_timestamps: HeadTimestamps::default(),
-            is_starting: AtomicBool::new(false),
+            is_starting: watch::Sender::new(false),
             has_caught_up: AtomicBool::new(false),
             salvaging: tokio::sync::Mutex::default(),
             import_locks: ImportLocks::default(),

@@ -65,6 +65,12 @@ pub enum BrokerError {
     /// This node cannot decide, because its state may be outdated.
     #[error("this node is not up to date with a cluster; try again in a moment, or use another node")]
     NotCurrent,
+    /// The node has not finished its [start](crate::Broker::set_starting).
+    #[error(
+        "this node serves no clients until it has checked its logins and set up its first user and definitions, which needs a \
+         leader; see `quorate cluster status`, with a login that the cluster already has"
+    )]
+    Starting,
     /// The client has closed its socket or does not answer.
     #[error("the client has gone")]
     ClientGone,
@@ -172,9 +178,11 @@ impl BrokerError {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::NoLeader | Self::ShardUnavailable(_) | Self::NotCurrent | Self::Diverged(_) => {
-                Some(Duration::from_millis(50))
-            }
+            Self::NoLeader
+            | Self::ShardUnavailable(_)
+            | Self::NotCurrent
+            | Self::Starting
+            | Self::Diverged(_) => Some(Duration::from_millis(50)),
             Self::Overloaded | Self::Busy(_) => Some(Duration::from_millis(100)),
             Self::ResourcesLow(_) => Some(Duration::from_secs(1)),
             Self::Rejected(rejection) if lacks_capacity(rejection) => Some(Duration::from_millis(250)),

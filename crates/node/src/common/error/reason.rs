@@ -142,9 +142,11 @@ impl BrokerError {
             Self::MessageTooLarge { .. } => Reason::MessageTooLarge,
             Self::HeadersTooLarge { .. } => Reason::HeadersTooLarge,
             Self::NotLeader(_) => Reason::NotLeader,
-            Self::NoLeader | Self::ShardUnavailable(_) | Self::NotCurrent | Self::Diverged(_) => {
-                Reason::NoLeader
-            }
+            Self::NoLeader
+            | Self::ShardUnavailable(_)
+            | Self::NotCurrent
+            | Self::Starting
+            | Self::Diverged(_) => Reason::NoLeader,
             Self::Overloaded | Self::Busy(_) => Reason::Overloaded,
             Self::ResourcesLow(_) => Reason::ResourcesLow,
             Self::ShuttingDown | Self::Standby => Reason::ShuttingDown,
