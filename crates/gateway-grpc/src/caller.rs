@@ -109,8 +109,8 @@ impl Client {
         }
     }
 
-    /// A call waits until the node has started, because the start may add users or require logins. The start needs a leader,
-    /// so a member serves the calls of a recovery meanwhile, to callers whom its cluster admits already.
+    /// A starting node refuses calls, because its set-up may add users or require logins. The set-up needs a leader, so a
+    /// member serves the calls of a recovery meanwhile, to callers whom its cluster admits already.
     async fn admit(
         &self,
         logins: &Logins,
@@ -118,16 +118,16 @@ impl Client {
         authorization: Option<&[u8]>,
     ) -> Result<Caller, BrokerError> {
         let node = logins.anonymous();
-        if node.is_starting() {
-            if matches!(path, STATUS | RECOVER)
-                && node.status().cluster_id.is_some()
-                && let Ok(caller) = self.login(logins, path, authorization).await
-            {
-                return Ok(caller);
-            }
-            node.wait_started().await?;
+        if !node.is_starting() {
+            return self.login(logins, path, authorization).await;
         }
-        self.login(logins, path, authorization).await
+        if matches!(path, STATUS | RECOVER)
+            && node.status().cluster_id.is_some()
+            && let Ok(caller) = self.login(logins, path, authorization).await
+        {
+            return Ok(caller);
+        }
+        Err(BrokerError::Starting)
     }
 
     async fn login(

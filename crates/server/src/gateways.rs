@@ -59,7 +59,7 @@ pub(crate) struct Listeners {
     http_has_metrics: bool,
     /// With their listener, unless they are served on `http`.
     rabbitmq_metrics: Option<(Option<Listener>, RabbitmqMetrics)>,
-    client: Listener,
+    grpc: Listener,
     client_aliases: ClientAliases,
     for_clients: ClientListeners,
 }
@@ -75,6 +75,8 @@ pub(crate) struct ClientListeners {
 ///
 /// Health and metrics must stay available while the node drains, so they stop last.
 pub(crate) struct Gateways {
+    /// Until it is served.
+    grpc: Option<(Listener, ClientAliases)>,
     clients: JoinSet<Result<(), String>>,
     pages: JoinSet<Result<(), String>>,
     stop_clients: watch::Sender<bool>,
@@ -111,7 +113,7 @@ impl Listeners {
         let http = Listener::new(http, limits.http).with_tls(tls, Port::Http);
         Ok(Self {
             rabbitmq_metrics: bind_rabbitmq_metrics(config, &http).await?,
-            client,
+            grpc: client,
             client_aliases: config.client_aliases.clone(),
             for_clients: ClientListeners {
                 others,
@@ -134,7 +136,7 @@ impl Listeners {
             .as_ref()
             .map(|(own, _)| own.as_ref().unwrap_or(&self.http));
         (
-            address(&self.client),
+            address(&self.grpc),
             address(&self.http),
             // If a protocol has two listeners, the first wins.
             self.for_clients
@@ -147,9 +149,9 @@ impl Listeners {
         )
     }
 
-    /// Serves health, metrics and gRPC, which holds clients' calls while the node is starting. Returns the other listeners.
-    pub(crate) fn serve_operator(self, broker: &Broker) -> (Gateways, ClientListeners) {
-        self.client.announce(broker.sockets(), "grpc");
+    /// Serves health and metrics, and returns the other listeners.
+    pub(crate) fn serve_health(self, broker: &Broker) -> (Gateways, ClientListeners) {
+        self.grpc.announce(broker.sockets(), "grpc");
         self.http.announce(broker.sockets(), "health");
         let (stop_pages, pages_stopped) = watch::channel(false);
         let stop = || Box::pin(told(pages_stopped.clone()));
@@ -183,19 +185,11 @@ impl Listeners {
                 Ok(())
             });
         }
-        let (stop_clients, clients_stopped) = watch::channel(false);
-        let grpc = quorate_gateway_grpc::serve(
-            self.client,
-            broker.clone(),
-            self.client_aliases,
-            told(clients_stopped),
-        );
-        let mut clients = JoinSet::new();
-        clients.spawn(async { grpc.await.map_err(|error| format!("client listener: {error}")) });
         let gateways = Gateways {
-            clients,
+            grpc: Some((self.grpc, self.client_aliases)),
+            clients: JoinSet::new(),
             pages,
-            stop_clients,
+            stop_clients: watch::Sender::new(false),
             stop_pages,
         };
         (gateways, self.for_clients)
@@ -203,7 +197,18 @@ impl Listeners {
 }
 
 impl Gateways {
+    /// Serves gRPC, unless it does. A starting node refuses all calls but those of a recovery.
+    pub(crate) fn serve_grpc(&mut self, broker: &Broker) {
+        if let Some((listener, aliases)) = self.grpc.take() {
+            let stop = told(self.stop_clients.subscribe());
+            let grpc = quorate_gateway_grpc::serve(listener, broker.clone(), aliases, stop);
+            self.clients
+                .spawn(async { grpc.await.map_err(|error| format!("client listener: {error}")) });
+        }
+    }
+
     pub(crate) fn serve_clients(&mut self, listeners: ClientListeners, broker: &Broker) {
+        self.serve_grpc(broker);
         for (protocol, listener) in listeners.others {
             if protocol != Protocol::Control {
                 listener.announce(broker.sockets(), protocol.row().name);

@@ -5,6 +5,7 @@
 
 use std::num::NonZeroU8;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anstream::print;
 use quorate_node::Node;
@@ -52,6 +53,9 @@ use signals::Signals;
 
 /// A command may block on its terminal or a pipe, and a second thread keeps its connections alive.
 const OPERATOR_THREADS: NonZeroU8 = NonZeroU8::new(2).unwrap();
+
+/// Connections wait this long for the set-up. A longer one may lack a leader, so the operator is served meanwhile.
+const SET_UP_WITHIN: Duration = Duration::from_secs(3);
 
 fn main() -> ExitCode {
     let code = run_command();
@@ -147,7 +151,7 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
         .map_err(|error| backup.not_started(config.data(), &error))?;
     drop(backup);
     recovery::finish(config.data());
-    if let Ok(failure) = tokio::time::timeout(std::time::Duration::ZERO, node.failed()).await {
+    if let Ok(failure) = tokio::time::timeout(Duration::ZERO, node.failed()).await {
         return Err(recovery::stopped(&config, node, failure).await);
     }
     let broker = node.broker();
@@ -178,9 +182,9 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
         control.write(config.data(), config.pid_file.as_deref()).await?;
     }
 
-    // Probes and a recovery are served while the set-up waits for a leader.
+    // Probes are answered while the first user waits for a leader.
     broker.set_starting(true);
-    let (mut gateways, for_clients) = listeners.serve_operator(&broker);
+    let (mut gateways, for_clients) = listeners.serve_health(&broker);
     let _security = security::start(&config, &node, hangups);
     let mut closing = Box::pin(security::close_peer_port(&config, &broker));
     let set_up = async {
@@ -188,18 +192,23 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
         first_user::set_up(&config, &broker, start).await?;
         transition::record_set_up(config.data()).await
     };
+    let serve_operator = async {
+        tokio::time::sleep(SET_UP_WITHIN).await;
+        gateways.serve_grpc(&broker);
+        gateways.failed().await
+    };
     tokio::select! {
         biased;
         set_up = Box::pin(set_up) => set_up?,
-        failed = gateways.failed() => return Err(failed),
+        failed = serve_operator => return Err(failed),
         failed = &mut closing => return Err(failed),
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         at_once = signals.at_once() => return Err(at_once),
     }
 
     // Serve until a signal or a failure.
-    gateways.serve_clients(for_clients, &broker);
     broker.set_starting(false);
+    gateways.serve_clients(for_clients, &broker);
     let signal = tokio::select! {
         signal = signals.next() => signal,
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),

@@ -2,16 +2,10 @@
 //! probe, health check and command uses this rule.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use quorate_mutants::mutant;
-use tokio::time::timeout;
 
 use super::Broker;
-use crate::common::error::BrokerError;
-
-/// How long a call to a starting node waits for a leader. A client gives an attempt longer, so it learns the cause.
-const LEADER_WITHIN: Duration = Duration::from_millis(500);
 
 impl Broker {
     /// Ok if the node [can serve](Self::can_serve) and has [caught up](Self::caught_up); otherwise why not.
@@ -26,27 +20,13 @@ impl Broker {
 
     /// A node is not ready while its program keeps clients waiting.
     pub fn set_starting(&self, is_starting: bool) {
-        self.services.is_starting.send_replace(is_starting);
+        self.services.is_starting.store(is_starting, Ordering::Relaxed);
     }
 
     /// See [`set_starting`](Self::set_starting).
     #[must_use]
     pub fn is_starting(&self) -> bool {
-        *self.services.is_starting.borrow()
-    }
-
-    /// Waits while the node is starting, unless it has no leader to finish that.
-    pub async fn wait_started(&self) -> Result<(), BrokerError> {
-        let mut is_starting = self.services.is_starting.subscribe();
-        while timeout(LEADER_WITHIN, is_starting.wait_for(|is_starting| !is_starting))
-            .await
-            .is_err()
-        {
-            if !self.root().consensus.hears_leader() {
-                return Err(BrokerError::Starting);
-            }
-        }
-        Ok(())
+        self.services.is_starting.load(Ordering::Relaxed)
     }
 
     /// Ok if this node can serve requests, or redirect them, and is not stalled; otherwise why not.

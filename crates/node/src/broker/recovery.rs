@@ -34,9 +34,20 @@ impl Broker {
     ) -> BoxFuture<'_, Result<RecoveryView, BrokerError>> {
         Box::pin(async move {
             self.require_role(Role::Admin)?;
+            if let Some(problem) = self.services.recovery_refusal.lock().clone() {
+                return Err(BrokerError::Invalid {
+                    field: "settings",
+                    problem,
+                });
+            }
             let (operator, placements) = (&self.requester, &*self.services.placements);
             ClusterRecovery { operator, placements }.step(options).await
         })
+    }
+
+    /// Refuses a recovery for this reason, while the node's program would exit in the middle of one.
+    pub fn refuse_recovery(&self, reason: Option<String>) {
+        *self.services.recovery_refusal.lock() = reason;
     }
 
     /// The forks of all superseded logs, and the cluster ids of the groups that run. Leader only.

@@ -6,7 +6,6 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::Mutex;
 use quorate_core::command::Target;
 use quorate_core::ids::ZoneName;
-use tokio::sync::watch;
 
 use super::gauges::HeadTimestamps;
 use super::imports::ImportLocks;
@@ -47,7 +46,9 @@ pub(crate) struct Services {
     /// See [`Broker::caught_up`](super::Broker::caught_up).
     pub(super) has_caught_up: AtomicBool,
     /// See [`Broker::set_starting`](super::Broker::set_starting).
-    pub(super) is_starting: watch::Sender<bool>,
+    pub(super) is_starting: AtomicBool,
+    /// See [`Broker::refuse_recovery`](super::Broker::refuse_recovery).
+    pub(super) recovery_refusal: Mutex<Option<String>>,
     /// Held during a salvage. It has the target that has refused the last one.
     pub(super) salvaging: tokio::sync::Mutex<Option<Target>>,
     pub(super) import_locks: ImportLocks,
@@ -81,8 +82,9 @@ impl Services {
             turns: Turns::default(),
             pauses: Pauses::default(),
             head_timestamps: HeadTimestamps::default(),
-            is_starting: watch::Sender::new(false),
+            is_starting: AtomicBool::new(false),
             has_caught_up: AtomicBool::new(false),
+            recovery_refusal: Mutex::default(),
             salvaging: tokio::sync::Mutex::default(),
             import_locks: ImportLocks::default(),
         }

@@ -68,7 +68,7 @@ pub enum BrokerError {
     /// The node has not finished its [start](crate::Broker::set_starting).
     #[error(
         "this node serves no clients until it has checked its logins and set up its first user and definitions, which needs a \
-         leader; see `quorate cluster status`, with a login that the cluster already has"
+         leader. Meanwhile a member serves `cluster status` and `cluster recover`, with a login that its cluster already has"
     )]
     Starting,
     /// The client has closed its socket or does not answer.
