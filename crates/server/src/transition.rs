@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use quorate_node::broker::SetupStep;
 use quorate_node::config::Exposure;
-use quorate_node::types::{Role, UserName};
+use quorate_node::types::{MachineVersion, Role, UserName};
 use quorate_node::{Broker, Recovery, Stage, Transition};
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::exit::{Exit, Fatal};
@@ -30,10 +31,12 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 /// How long a node without a leader keeps its clients waiting for [`check_logins`].
 const CHECK_LOGINS_WITHIN: Duration = Duration::from_secs(10);
 
-const LOCKS_OUT: &str = "this cluster admits clients without a login, or as guest, and since release 0.7.0 a node that can be reached \
-    from a network refuses them. Nothing was upgraded. Choose one:
+/// How long a node with a new disk waits for another one with the same `--initial-admin` to require logins.
+const OTHERS_REQUIRE_LOGINS_WITHIN: Duration = Duration::from_secs(5);
+
+const CHOICES: &str = "Choose one:
   to keep admitting them, start this node with --open;
-  to require logins, give the clients theirs and run `quorate auth enable` first, or start this node with --initial-admin USER;
+  to require logins, give the clients theirs and run `quorate auth enable` first, or start a node that has its data with --initial-admin USER;
   to refuse them now, and add users with the cluster secret, start this node with --open=false.
 See docs/upgrading.md";
 
@@ -141,30 +144,52 @@ async fn check_logins(config: &Config, transition: &Transition, broker: &Broker)
     if !config.checks_former_clients || broker.machine_version() >= Transition::ENDS_AT {
         return Ok(());
     }
+    // A recovery upgrades the data, and comes before there is a leader.
+    broker.refuse_recovery(lockout(config, transition, broker).await);
     broker.catch_up().await;
-    if !transition.is_running() {
-        return Ok(());
+    broker.refuse_recovery(None);
+
+    let give_up = Instant::now() + OTHERS_REQUIRE_LOGINS_WITHIN;
+    while let Some(lockout) = lockout(config, transition, broker).await {
+        if config.first_user.is_none() || !has_new_disk(config.data()) || Instant::now() >= give_up {
+            return Err(Fatal::usage(lockout));
+        }
+        tokio::time::sleep(CHECK_EVERY).await;
     }
+    Ok(())
+}
+
+/// Which clients of the former release this node would refuse, as far as it knows, and what to do about it.
+async fn lockout(config: &Config, transition: &Transition, broker: &Broker) -> Option<String> {
+    if !transition.is_running() {
+        return None;
+    }
+    // A recovery, or another node, may have upgraded older data to the floor.
+    let way_back = match broker.status().machine_version < MachineVersion::FLOOR {
+        true => "Nothing was upgraded.",
+        false => "Release 0.6.0 can still use the data.",
+    };
     if broker.refuses_former_clients() {
-        return Err(Fatal::usage(LOCKS_OUT));
+        return Some(format!(
+            "this cluster admits clients without a login, or as guest, and since release 0.7.0 a node that can be reached from a \
+             network refuses them. {way_back} {CHOICES}"
+        ));
     }
     // The record follows the first check that has passed. A later user without permissions is meant to have none.
     if !broker.setup_record(SetupStep::OlderRelease).is_empty() {
-        return Ok(());
+        return None;
     }
     // A monitor without permissions is usually a scraper, which needs none.
-    let Some(names) = users_without_permissions(broker, &[Role::User]) else {
-        return Ok(());
-    };
+    let names = users_without_permissions(broker, &[Role::User])?;
     // After a full stop, the data of a node on loopback opens without a setting.
     if config.node.logins.exposure == Exposure::Loopback && !broker.has_member_of_last_release().await {
-        return Ok(());
+        return None;
     }
-    Err(Fatal::usage(format!(
-        "these users have no permissions, which since release 0.7.0 hold without `auth enable` too: {names}. Nothing was upgraded. \
+    Some(format!(
+        "these users have no permissions, which since release 0.7.0 hold without `auth enable` too: {names}. {way_back} \
          Give each its permissions with `quorate permission set USER`, or delete it, while the former release runs. To refuse them \
          now, start this node with --open=false; on a network, that also refuses all clients without a login"
-    )))
+    ))
 }
 
 /// Names the users for whom [`check_logins`] does not stop the node.

@@ -9,8 +9,8 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::{faults, program};
 use quorate_tls::ClusterSecret;
 
-use super::{NEWEST, released, skipped, wait_for_version};
-use crate::security::cluster_secret::{Secrets, pending_secret, refuses_a_stranger};
+use super::{FLOOR, NEWEST, released, skipped, wait_for_version};
+use crate::security::cluster_secret::{Secrets, operator, pending_secret, refuses_a_stranger};
 use crate::security::logged;
 
 /// Each running node leads once, so every link works in both directions. Returns the number of messages that it has published.
@@ -264,4 +264,30 @@ async fn a_node_that_skips_a_release_checks_its_logins_before_it_upgrades_the_da
     cluster.set_env(0, "QUORATE_OPEN", "true");
     cluster.restart(0).await?;
     wait_for_version(&cluster, NEWEST).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_SKIPPED"]
+async fn a_survivor_that_skips_a_release_checks_its_logins_before_a_recovery() -> Result<()> {
+    let (old, new, secrets) = (skipped()?, program::path()?, Secrets::new()?);
+    let mut cluster = secrets.on_a_network(3)?.binary(&old).start().await?;
+    cluster.kill_together(&[0, 1, 2]).await?;
+    cluster.set_binary(0, &new);
+    cluster.restart(0).await?;
+    cluster.set_client(operator(&secrets.first));
+    let secret = format!("--cluster-secret-file={}", secrets.file(0).display());
+    let recover = ["cluster", "recover", "--lost", "node-1,node-2", "--yes", &secret];
+    let is_refused = async || {
+        let told = program::run(&cluster, &recover).ok()?;
+        told.error.contains("Nothing was upgraded").then_some(())
+    };
+    cluster.wait_until("the refusal", is_refused).await?;
+    ensure!(cluster.details(0).await?.machine_version < FLOOR);
+
+    cluster.set_env(0, "QUORATE_OPEN", "true");
+    cluster.restart(0).await?;
+    let recovers = async || program::run(&cluster, &recover)?.exits(0);
+    cluster.wait_until_ok("the recovery", recovers).await?;
+    cluster.client().await?.declare_queue("jobs").send().await?;
+    Ok(())
 }
