@@ -42,6 +42,9 @@ use crate::shard::forward;
 use crate::shard::forward::transfer::transfer_time;
 use crate::shard::stats::Dropped;
 
+/// The largest answer is the summary of a shard with the most queues. With the longest names, it has about 100 MiB.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
+
 /// The longest that a replica lets a query wait for something to happen. Its origin then asks again.
 pub(super) const QUERY_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -315,10 +318,11 @@ impl Requester {
                     if is_local {
                         return Some(serve_query(self.groups(), shard, encoding, &request).await);
                     }
-                    let (mut client, message) = self
+                    let (client, message) = self
                         .groups()
                         .call_node(leader, shard, encoding, request.clone())
                         .ok()?;
+                    let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
                     // Discarded: the query is repeated, and then fails.
                     Some(client.query(message).await.ok()?.into_inner().payload)
                 };

@@ -43,21 +43,33 @@ pub(crate) struct ShardSummary {
     pub(crate) is_outdated: bool,
 }
 
+/// Every node reads one for each placed queue in each period, so empty fields are left out.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct QueueSummary {
     /// The log index of the read. Concurrent reads may arrive in any order.
     pub(crate) index: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) counts: QueueCounts,
     /// The count of replaced messages, which the encoding of `counts` leaves out.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) replaced: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) oldest: Oldest,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) active_consumer: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) free_consumers: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) reached_limits: Vec<Obstacle>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) rates: Rates,
     /// On the node that asked.
     #[serde(skip, default = "Instant::now")]
     pub(crate) read_at: Instant,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The messages that an exchange has routed in one shard.
@@ -141,4 +153,32 @@ impl Requester {
 
 pub(crate) fn stored(counts: &QueueCounts) -> u64 {
     counts.ready + counts.delayed + counts.leased + counts.dead
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_of_a_queue_sends_only_what_is_not_empty() {
+        let mut summary = QueueSummary {
+            index: 7,
+            counts: QueueCounts::default(),
+            replaced: 0,
+            oldest: Oldest::default(),
+            active_consumer: None,
+            free_consumers: 0,
+            reached_limits: Vec::new(),
+            rates: Rates::default(),
+            read_at: Instant::now(),
+        };
+        assert_eq!(Encoding::Named.encode(&summary), b"\x81\xa5index\x07"[..]);
+
+        (summary.counts.ready, summary.free_consumers) = (3, 2);
+        let read: QueueSummary = Encoding::Named.decode(&Encoding::Named.encode(&summary)).unwrap();
+        assert_eq!(
+            (read.counts, read.free_consumers, read.rates),
+            (summary.counts, 2, Rates::default())
+        );
+    }
 }
