@@ -11,13 +11,15 @@ const PIECE_BYTES_MAX: usize = 64 << 10;
 /// The text as UTF-8, without its byte order mark. Input without a mark must be UTF-8.
 ///
 /// A read fails with the kind [`InvalidData`](io::ErrorKind::InvalidData) if the input is malformed or has a zero
-/// character. Other encodings of ASCII are well-formed UTF-8 with zeros, and would otherwise be misread.
+/// character. Other encodings of ASCII are well-formed UTF-8 with zeros, and would otherwise be misread. The text before a
+/// malformed character is read first.
 pub fn decode(input: impl Read) -> impl BufRead {
     BufReader::new(TextReader {
         input,
         decoder: UTF_8.new_decoder(),
         input_bytes: 0,
         has_ended: false,
+        problem: None,
         decoded: VecDeque::new(),
     })
 }
@@ -63,6 +65,8 @@ struct TextReader<R> {
     input_bytes: usize,
     /// The input has ended or is invalid. A terminal would wait for more if it were read again.
     has_ended: bool,
+    /// Why the input is invalid after `decoded`.
+    problem: Option<String>,
     decoded: VecDeque<u8>,
 }
 
@@ -71,7 +75,10 @@ impl<R: Read> Read for TextReader<R> {
         while self.decoded.is_empty() && !self.has_ended {
             self.decode_piece()?;
         }
-        self.decoded.read(buffer)
+        match self.problem.take_if(|_| self.decoded.is_empty()) {
+            Some(problem) => Err(io::Error::new(io::ErrorKind::InvalidData, problem)),
+            None => self.decoded.read(buffer),
+        }
     }
 }
 
@@ -93,6 +100,7 @@ impl<R: Read> TextReader<R> {
                 "has a zero byte, so it may be UTF-32, or UTF-16 without a byte order mark".to_owned()
             }
             DecoderResult::Malformed(malformed, after) => {
+                self.decoded = text.into_bytes().into();
                 let offset = self.input_bytes - usize::from(malformed + after);
                 format!(
                     "is not valid {} at offset {offset}",
@@ -106,8 +114,8 @@ impl<R: Read> TextReader<R> {
             }
         };
         self.has_ended = true;
-        let problem = format!("the text {cause}; save it as UTF-8");
-        Err(io::Error::new(io::ErrorKind::InvalidData, problem))
+        self.problem = Some(format!("the text {cause}; save it as UTF-8"));
+        Ok(())
     }
 }
 
@@ -210,6 +218,16 @@ mod tests {
                 format!("the text is not valid {cause}; save it as UTF-8")
             );
         }
+    }
+
+    #[test]
+    fn the_lines_before_a_malformed_one_are_read() {
+        let mut read = lines(decode(&b"password\n# f\xfcr\n"[..]), 100);
+        assert_eq!(read.next().unwrap().unwrap(), b"password");
+        assert_eq!(
+            read.next().unwrap().unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
     }
 
     #[test]

@@ -74,9 +74,14 @@ async fn malformed_text_in_a_later_piece_names_the_first_line_that_was_not_sent(
         "publish jobs --lines",
         &[lines.as_bytes(), b"caf\xe9\n"].concat(),
     )?;
-    let stored = cluster.client().await?.describe_queue("jobs").await?.counts.ready;
-    let stopped = format!("nothing was sent from line {} on", stored + 1);
-    assert!(code == Some(USAGE) && error.contains(&stopped), "{error}");
+    assert!(
+        code == Some(USAGE) && error.contains("nothing was sent from line 101 on"),
+        "{error}"
+    );
+    assert_eq!(
+        cluster.client().await?.describe_queue("jobs").await?.counts.ready,
+        100
+    );
     Ok(())
 }
 
