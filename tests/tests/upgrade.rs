@@ -135,6 +135,32 @@ async fn a_cluster_that_skips_a_release_upgrades_only_by_a_full_stop() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn a_node_below_the_floor_stops_neither_the_service_nor_the_rise_of_a_held_back_cluster() -> Result<()>
+{
+    const HELD_AT: u32 = 4;
+    let builder = Cluster::builder(3).setting_of(2, HOLD, HELD_AT.to_string());
+    let mut cluster = builder.binary(&released()?).start().await?;
+    wait_for_version(&cluster, HELD_AT).await?;
+    let client = placements::place(&cluster, "placed", 3).await?;
+    faults::lead(&cluster, &client, 1).await?;
+
+    // The member that is down holds the version of the root, and so that of each shard.
+    cluster.kill(2).await?;
+    cluster.set_binary(0, &program::path()?);
+    cluster.restart(0).await?;
+    let spread = async || placements::spread(&client, "placed", 9).await;
+    cluster.wait_until_ok("a leader of each shard", spread).await?;
+
+    cluster.set_setting(2, HOLD, FLOOR.to_string());
+    cluster.restart(2).await?;
+    wait_for_version(&cluster, FLOOR).await?;
+    cluster.ready().await?;
+    ensure!(client.describe_queue("placed").await?.counts.ready >= 9);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_too_old_is_not_added() -> Result<()> {
     let mut cluster = Cluster::builder(3)
         .setting_of(3, HOLD, FLOOR.to_string())

@@ -22,7 +22,6 @@ use crate::requests::Requester;
 use crate::services::registry::{ChannelStatus, ConnectionInfo, Registration};
 use crate::services::relay::{RelayedClient, is_relayed};
 use crate::services::session::Session;
-use crate::shard::AWAITS_UPGRADE;
 
 impl Broker {
     /// Checks that the caller may open a connection to the vhost.
@@ -116,7 +115,7 @@ impl Broker {
         if self.root().awaits_upgrade() {
             self.root().catch_up().await?;
             if self.root().awaits_upgrade() {
-                return Err(BrokerError::UpgradePending(format!("this node {AWAITS_UPGRADE}")));
+                return Err(BrokerError::NotCurrent);
             }
         }
         self.check_vhost(&vhost).await?;

@@ -75,10 +75,6 @@ use crate::common::error::BrokerError;
 /// How long a background task waits for one commit or read barrier, before the group's recent delay is added.
 pub(crate) const COMMIT_WITHIN: Duration = Duration::from_secs(2);
 
-/// Why a node that [is below the floor](Shard::awaits_upgrade) serves no client.
-pub(crate) const AWAITS_UPGRADE: &str =
-    "has the data of an older release, until a leader of this release upgrades it";
-
 pub(crate) struct Shard {
     pub(crate) consensus: Consensus,
     pub(crate) batcher: Batcher,
@@ -355,7 +351,9 @@ impl Shard {
             return Err("has applied no command yet".to_owned());
         }
         if self.awaits_upgrade() {
-            return Err(AWAITS_UPGRADE.to_owned());
+            return Err(
+                "has the data of an older release, until a leader of this release upgrades it".to_owned(),
+            );
         }
         Ok(())
     }
