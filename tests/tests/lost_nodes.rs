@@ -81,8 +81,17 @@ async fn a_survivor_whose_set_up_needs_a_leader_is_recovered_and_serves_no_clien
     cluster.restart(0).await?;
 
     status_with(&cluster, "`quorate cluster recover --lost node-").await?;
-    let refused = run(&cluster, "placement list")?;
-    assert!(refused.error.contains("serves no clients until"), "{refused:?}");
+    let refused = run(&cluster, "queue list --timeout 2s")?;
+    assert!(
+        refused.error.contains("waits for a leader to set up"),
+        "{refused:?}"
+    );
+    let refused = run(&cluster, "cluster recover --lost node-1,node-2 --api-token wrong")?;
+    assert!(
+        refused.code != 0 && refused.error.contains("login"),
+        "{refused:?}"
+    );
+    run(&cluster, &format!("cluster snapshot {}", cluster.endpoint(0)))?.exits(0)?;
     run(&cluster, "cluster recover --lost node-1,node-2 --yes")?.exits(0)?;
     assert_eq!(ready_messages(&cluster, "plain").await?, 10);
     assert_eq!(ready_messages(&cluster, "defined").await?, 0);

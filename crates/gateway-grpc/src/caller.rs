@@ -38,9 +38,6 @@ const RECHECK_EVERY: Duration = Duration::from_millis(200);
 /// After a login is revoked, the connection's streams have this long to report the reason before it closes.
 const CLOSE_AFTER: Duration = Duration::from_millis(400);
 
-const STATUS: &str = "/quorate.v1.Cluster/Status";
-const RECOVER: &str = "/quorate.v1.Cluster/RecoverCluster";
-
 /// A socket and its client's logins. It is closed when the client is silent, its last login is revoked, or a call
 /// outlasts the revocation of its login.
 pub(crate) struct Connection {
@@ -109,25 +106,26 @@ impl Client {
         }
     }
 
-    /// A starting node refuses calls, because its set-up may add users or require logins. The set-up needs a leader, so a
-    /// member serves the calls of a recovery meanwhile, to callers whom its cluster admits already.
+    /// A starting node serves no client, because its set-up may add users or require logins. The set-up needs a leader, so the
+    /// cluster can be repaired meanwhile, by callers whom it admits already.
     async fn admit(
         &self,
         logins: &Logins,
         path: &str,
         authorization: Option<&[u8]>,
     ) -> Result<Caller, BrokerError> {
-        let node = logins.anonymous();
-        if !node.is_starting() {
-            return self.login(logins, path, authorization).await;
+        let login = self.login(logins, path, authorization);
+        if !logins.anonymous().is_starting() {
+            return login.await;
         }
-        if matches!(path, STATUS | RECOVER)
-            && node.status().cluster_id.is_some()
-            && let Ok(caller) = self.login(logins, path, authorization).await
-        {
-            return Ok(caller);
-        }
-        Err(BrokerError::Starting)
+        let cause = match path.starts_with("/quorate.v1.Cluster/") {
+            true => match login.await {
+                Ok(caller) => return Ok(caller),
+                Err(refusal) => format!("refuses this login: {refusal}"),
+            },
+            false => "serves only the commands of `quorate cluster`".to_owned(),
+        };
+        Err(BrokerError::Starting(cause))
     }
 
     async fn login(
@@ -142,7 +140,7 @@ impl Client {
         };
         let login = match login {
             // The status of a node that waits to be added is open to all, and shows an operator why it cannot check a login.
-            Err(error @ BrokerError::NotCurrent) if path == STATUS => {
+            Err(error @ BrokerError::NotCurrent) if path == "/quorate.v1.Cluster/Status" => {
                 let anonymous = logins.anonymous();
                 anonymous.require_role(Role::User).map_err(|_| error)?;
                 Arc::new(anonymous.clone().into())

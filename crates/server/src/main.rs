@@ -189,18 +189,22 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     let mut closing = Box::pin(security::close_peer_port(&config, &broker));
     let set_up = async {
         transition::before_clients(&config, transition, &broker).await?;
-        first_user::set_up(&config, &broker, start).await?;
+        let serve_operator = async {
+            tokio::time::sleep(SET_UP_WITHIN).await;
+            gateways.serve_grpc(&broker);
+            gateways.failed().await
+        };
+        tokio::select! {
+            biased;
+            set_up = first_user::set_up(&config, &broker, start) => set_up?,
+            // A new disk has nothing to recover, and may lack the users that close it.
+            failed = serve_operator, if !start.has_new_disk => return Err(failed),
+        }
         transition::record_set_up(config.data()).await
-    };
-    let serve_operator = async {
-        tokio::time::sleep(SET_UP_WITHIN).await;
-        gateways.serve_grpc(&broker);
-        gateways.failed().await
     };
     tokio::select! {
         biased;
         set_up = Box::pin(set_up) => set_up?,
-        failed = serve_operator => return Err(failed),
         failed = &mut closing => return Err(failed),
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         at_once = signals.at_once() => return Err(at_once),

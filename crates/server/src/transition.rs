@@ -44,7 +44,7 @@ See docs/upgrading.md";
 #[derive(Clone, Copy)]
 pub(crate) struct Start<'a> {
     /// It belonged to no cluster, or has restored a backup.
-    has_new_disk: bool,
+    pub(crate) has_new_disk: bool,
     is_older_backup: bool,
     transition: &'a Transition,
 }
@@ -80,6 +80,7 @@ pub(crate) async fn record_start<'a>(config: &'a Config, broker: &Broker) -> Res
     }
     let is_older_backup = is_older && is_restore(config);
     if is_older_backup {
+        warn_of_users_without_permissions(broker);
         record_older_release(broker);
     }
     if !is_member || is_restore(config) {
@@ -125,7 +126,8 @@ pub(crate) async fn follow(config: &Config, transition: &Transition, broker: &Br
             if !std::mem::replace(&mut has_checked, true) {
                 remove(config.data(), CLOSED_FILE).await?;
                 check_logins(config, transition, broker).await?;
-                warn_of_users_without_permissions(broker).await;
+                broker.catch_up_if_possible().await;
+                warn_of_users_without_permissions(broker);
                 record_older_release(broker);
             }
             let unproven = broker.unproven_members().await;
@@ -192,9 +194,8 @@ async fn lockout(config: &Config, transition: &Transition, broker: &Broker) -> O
     ))
 }
 
-/// Names the users for whom [`check_logins`] does not stop the node.
-async fn warn_of_users_without_permissions(broker: &Broker) {
-    broker.catch_up_if_possible().await;
+/// Names the users for whom [`check_logins`] does not stop the node, or who are in a restored backup.
+fn warn_of_users_without_permissions(broker: &Broker) {
     if let Some(users) = users_without_permissions(broker, &[Role::User, Role::Monitor]) {
         tracing::warn!(
             users,

@@ -173,6 +173,7 @@ async fn an_open_cluster_of_the_released_binary_keeps_its_users_and_stays_open()
     cluster.start_with(0, &["--restore", &backup]).await?;
     cluster.ready().await?;
     ensure!(!has_ops(&cluster.client().await?).await?);
+    logged(&cluster, 0, r#"users="app""#).await?;
 
     // It has no administrator, so the first one is added.
     cluster.kill(0).await?;

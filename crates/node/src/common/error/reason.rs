@@ -145,7 +145,7 @@ impl BrokerError {
             Self::NoLeader
             | Self::ShardUnavailable(_)
             | Self::NotCurrent
-            | Self::Starting
+            | Self::Starting(_)
             | Self::Diverged(_) => Reason::NoLeader,
             Self::Overloaded | Self::Busy(_) => Reason::Overloaded,
             Self::ResourcesLow(_) => Reason::ResourcesLow,
