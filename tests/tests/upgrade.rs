@@ -136,27 +136,34 @@ async fn a_cluster_that_skips_a_release_upgrades_only_by_a_full_stop() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QUORATE_BIN_OLD"]
-async fn a_node_below_the_floor_stops_neither_the_service_nor_the_rise_of_a_held_back_cluster() -> Result<()>
-{
+async fn a_node_stays_in_a_held_back_cluster_only_if_the_version_can_rise() -> Result<()> {
     const HELD_AT: u32 = 4;
+    let (old, new) = (released()?, program::path()?);
     let builder = Cluster::builder(3).setting_of(2, HOLD, HELD_AT.to_string());
-    let mut cluster = builder.binary(&released()?).start().await?;
+    let mut cluster = builder.binary(&old).start().await?;
     wait_for_version(&cluster, HELD_AT).await?;
     let client = placements::place(&cluster, "placed", 3).await?;
+    placements::spread(&client, "placed", 9).await?;
+
+    // A member that is down holds the version back.
+    cluster.kill(2).await?;
+    cluster.set_binary(0, &new);
+    let refused = cluster.restart(0).await.expect_err("the version cannot rise");
+    assert!(
+        refused.to_string().contains("first bring that node back"),
+        "{refused}"
+    );
+    cluster.set_binary(0, &old);
+    cluster.restart(0).await?;
     faults::lead(&cluster, &client, 1).await?;
 
-    // The member that is down holds the version of the root, and so that of each shard.
-    cluster.kill(2).await?;
-    cluster.set_binary(0, &program::path()?);
-    cluster.restart(0).await?;
-    let spread = async || placements::spread(&client, "placed", 9).await;
-    cluster.wait_until_ok("a leader of each shard", spread).await?;
-
-    cluster.set_setting(2, HOLD, FLOOR.to_string());
+    // The old leader raises the version step by step, when that member returns with this release.
+    cluster.set_binary(2, &new);
+    cluster.set_setting(2, HOLD, NEWEST.to_string());
     cluster.restart(2).await?;
     wait_for_version(&cluster, FLOOR).await?;
     cluster.ready().await?;
-    ensure!(client.describe_queue("placed").await?.counts.ready >= 9);
+    ensure!(client.describe_queue("placed").await?.counts.ready == 9);
     Ok(())
 }
 

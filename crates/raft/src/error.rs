@@ -113,15 +113,25 @@ pub enum Failure {
     Consensus(String),
 }
 
-/// A running member, named here, does not support [the floor](MachineVersion::FLOOR) of machine versions.
+/// A member of an older release keeps the cluster below [the floor](MachineVersion::FLOOR) of machine versions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "node {0} is running, and does not support machine version {floor}; this node can still go back. Either stop all \
-     nodes and start them with this release, or first upgrade all nodes to the release before it, without \
-     --machine-version-max",
-    floor = MachineVersion::FLOOR
-)]
-pub struct OlderMember(pub String);
+pub enum OlderMember {
+    /// The named one does not support the floor.
+    #[error(
+        "node {0} is running, and does not support machine version {floor}; this node can still go back. Either stop all \
+         nodes and start them with this release, or first upgrade all nodes to the release before it, without \
+         --machine-version-max",
+        floor = MachineVersion::FLOOR
+    )]
+    Running(String),
+    /// It waits for the named member.
+    #[error(
+        "node {0} does not answer, so the members of the former release stay below machine version {floor}; this node can \
+         still go back. Either stop all nodes and start them with this release, or first bring that node back or remove it",
+        floor = MachineVersion::FLOOR
+    )]
+    Silent(String),
+}
 
 /// Not every member is known to support a machine version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -23,7 +23,7 @@ use crate::groups::Member;
 use crate::groups::wire::{Encoding, decode, encode, message};
 use crate::requests::serve_query;
 use crate::services::session::host_session;
-use crate::shard::forward::{CALL_BYTES_MAX, wire};
+use crate::shard::forward::{ANSWER_BYTES_MAX, CALL_BYTES_MAX, wire};
 
 /// A forwarded batch of up to this many bytes is latency-sensitive, so its sender gets prompt replication.
 const PROMPT_BYTES_MAX: usize = 16 * 1024;
@@ -88,7 +88,7 @@ impl Service {
     pub(crate) fn into_server(self) -> ForwardServer<Self> {
         ForwardServer::new(self)
             .max_decoding_message_size(CALL_BYTES_MAX)
-            .max_encoding_message_size(CALL_BYTES_MAX)
+            .max_encoding_message_size(ANSWER_BYTES_MAX)
     }
 }
 

@@ -42,9 +42,6 @@ use crate::shard::forward;
 use crate::shard::forward::transfer::transfer_time;
 use crate::shard::stats::Dropped;
 
-/// The largest answer is the summary of a shard with the most queues. With the longest names, it has about 100 MiB.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
-
 /// The longest that a replica lets a query wait for something to happen. Its origin then asks again.
 pub(super) const QUERY_WAIT_MAX: Duration = Duration::from_secs(1);
 
@@ -263,12 +260,13 @@ impl Requester {
     /// Retries across a change of leader, for the time of an election.
     async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
         let is_write = matches!(query, Query::Redrive { .. } | Query::Undo { .. });
-        // Names would add to the bytes of each message that is delivered, leased or moved.
+        // Names would add to the bytes of each message that is delivered, leased or moved, and of each queue ten times a second.
         let encoding = match query {
             Query::Content { .. }
             | Query::Chunks { .. }
             | Query::Export { .. }
-            | Query::Outstanding { .. } => Encoding::Positional,
+            | Query::Outstanding { .. }
+            | Query::Uses { .. } => Encoding::Positional,
             _ => self.groups().encoding(),
         };
         let extension = match query {
@@ -322,7 +320,7 @@ impl Requester {
                         .groups()
                         .call_node(leader, shard, encoding, request.clone())
                         .ok()?;
-                    let mut client = client.max_decoding_message_size(ANSWER_BYTES_MAX);
+                    let mut client = client.max_decoding_message_size(forward::ANSWER_BYTES_MAX);
                     // Discarded: the query is repeated, and then fails.
                     Some(client.query(message).await.ok()?.into_inner().payload)
                 };

@@ -44,6 +44,14 @@ fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
     from_wire(hello.machine_version_min)..=from_wire(hello.machine_version_max)
 }
 
+/// Whether a member that answers runs the last release. One of this release may be held at the same version.
+fn has_last_release(survey: &Survey) -> bool {
+    let mut answers = survey.peers.iter().filter_map(|peer| peer.hello.as_ref());
+    answers.any(|hello| {
+        *supported(hello).end() < Transition::ENDS_AT && hello.version != env!("CARGO_PKG_VERSION")
+    })
+}
+
 impl Membership {
     /// The newest version that this node agrees to for its group. A shard's never passes the root's, because until that is
     /// raised any node may be rolled back, or be given a replica.
@@ -70,7 +78,9 @@ impl Membership {
             reasons.push(format!("the root has version {}", self.version_max()));
         }
         let survey = self.survey().await;
-        let may_be_silent = version == MachineVersion::FLOOR && survey.has_majority();
+        let may_be_silent = version == MachineVersion::FLOOR
+            && survey.has_majority()
+            && (self.identity.shard != ShardId::ROOT || !has_last_release(&survey));
         for peer in survey.peers {
             match peer.hello.as_ref().map(supported) {
                 Some(range) if range.contains(&version) => {}
@@ -103,8 +113,8 @@ impl Membership {
         Ok(())
     }
 
-    /// Refuses to run below the floor beside a member that cannot reach it. This node would serve no client, and as the
-    /// leader it would stop the whole cluster. Once any member has the floor, the older one exits instead.
+    /// Refuses to run below the floor beside a member that keeps the cluster there. This node would serve no client and never
+    /// compact its log, and as the leader it would stop the whole cluster. Once any member has the floor, an older one exits instead.
     pub(crate) fn check_members_reach_floor(&self, survey: &Survey) -> Result<(), OlderMember> {
         let answers = || (survey.peers.iter()).filter_map(|peer| Some((peer, peer.hello.as_ref()?)));
         let is_upgraded = !self.state.is_below_floor()
@@ -112,16 +122,19 @@ impl Membership {
         if is_upgraded || self.identity.shard != ShardId::ROOT {
             return Ok(());
         }
-        match answers().find(|(_, hello)| *supported(hello).end() < MachineVersion::FLOOR) {
-            Some((peer, _)) => Err(OlderMember(peer.label())),
-            None => Ok(()),
+        if let Some((peer, _)) = answers().find(|(_, hello)| *supported(hello).end() < MachineVersion::FLOOR)
+        {
+            return Err(OlderMember::Running(peer.label()));
+        }
+        // The last release raises the version only when every member answers.
+        match survey.peers.iter().find(|peer| peer.hello.is_none()) {
+            Some(peer) if has_last_release(survey) => Err(OlderMember::Silent(peer.label())),
+            _ => Ok(()),
         }
     }
 
     pub(crate) async fn has_member_of_last_release(&self) -> bool {
-        let peers = self.survey().await.peers;
-        let mut answers = peers.iter().filter_map(|peer| peer.hello.as_ref());
-        answers.any(|hello| *supported(hello).end() < Transition::ENDS_AT)
+        has_last_release(&self.survey().await)
     }
 
     /// Refuses a node that could not apply the log. No upgrade is allowed while the guard lives.

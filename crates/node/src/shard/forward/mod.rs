@@ -37,6 +37,8 @@ use crate::shard::batcher::{Committed, Proposal};
 
 /// Maximum bytes of a forwarded call. Batches are bounded well below this.
 pub(crate) const CALL_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// The largest answer to a query is the summary of a shard with the most queues. With the longest names, it has about 100 MiB.
+pub(crate) const ANSWER_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// Requests for the leader to authorize and propose.
 #[derive(Clone, Default)]
