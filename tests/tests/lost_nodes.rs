@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use quorate_client::{Message, Policy};
+use quorate_client::{Client, Message, Policy, Reason, Role};
 use quorate_test_cluster::Cluster;
 
 use crate::placements::{nodes_of, place, plan_without, recover, settled, spread};
@@ -82,10 +82,7 @@ async fn a_survivor_whose_set_up_needs_a_leader_is_recovered_and_serves_no_clien
 
     status_with(&cluster, "`quorate cluster recover --lost node-").await?;
     let refused = run(&cluster, "queue list --timeout 2s")?;
-    assert!(
-        refused.error.contains("waits for a leader to set up"),
-        "{refused:?}"
-    );
+    assert!(refused.error.contains("until then it serves only"), "{refused:?}");
     let refused = run(&cluster, "cluster recover --lost node-1,node-2 --api-token wrong")?;
     assert!(
         refused.code != 0 && refused.error.contains("login"),
@@ -95,6 +92,29 @@ async fn a_survivor_whose_set_up_needs_a_leader_is_recovered_and_serves_no_clien
     run(&cluster, "cluster recover --lost node-1,node-2 --yes")?.exits(0)?;
     assert_eq!(ready_messages(&cluster, "plain").await?, 10);
     assert_eq!(ready_messages(&cluster, "defined").await?, 0);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_survivor_knows_the_last_change_of_access() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    let client = cluster.client().await?;
+    client.add_user("root", Some("s3cret"), Role::Admin).await?;
+    cluster.set_client(Client::builder().password("root", "s3cret"));
+    cluster.client().await?.set_auth_enabled(true).await?;
+    // No answer of a node shows that its commit index is durable, which takes a round of its monitor.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    cluster.kill_together(&[0, 1, 2]).await?;
+    cluster.restart(0).await?;
+
+    let anonymous = Client::builder()
+        .endpoints([cluster.endpoint(0)])
+        .connect_lazy()?;
+    let refused = anonymous.cluster().plan_recovery(["node-1", "node-2"]).await;
+    assert_eq!(
+        refused.err().and_then(|error| error.reason()),
+        Some(Reason::LoginRefused)
+    );
     Ok(())
 }
 

@@ -106,34 +106,17 @@ impl Client {
         }
     }
 
-    /// A starting node serves no client, because its set-up may add users or require logins. The set-up needs a leader, so the
-    /// cluster can be repaired meanwhile, by callers whom it admits already.
-    async fn admit(
-        &self,
-        logins: &Logins,
-        path: &str,
-        authorization: Option<&[u8]>,
-    ) -> Result<Caller, BrokerError> {
-        let login = self.login(logins, path, authorization);
-        if !logins.anonymous().is_starting() {
-            return login.await;
-        }
-        let cause = match path.starts_with("/quorate.v1.Cluster/") {
-            true => match login.await {
-                Ok(caller) => return Ok(caller),
-                Err(refusal) => format!("refuses this login: {refusal}"),
-            },
-            false => "serves only the commands of `quorate cluster`".to_owned(),
-        };
-        Err(BrokerError::Starting(cause))
-    }
-
     async fn login(
         &self,
         logins: &Logins,
         path: &str,
         authorization: Option<&[u8]>,
     ) -> Result<Caller, BrokerError> {
+        // The set-up may add users or require logins. It needs a leader, so the cluster can be repaired meanwhile, by callers
+        // whom it admits already.
+        if logins.anonymous().is_starting() && !path.starts_with("/quorate.v1.Cluster/") {
+            return Err(BrokerError::Starting);
+        }
         let login = match path {
             "/quorate.v1.Broker/Settle" => logins.login_to_settle(authorization).await,
             _ => logins.login(authorization).await,
@@ -243,7 +226,7 @@ where
                 let uri = request.uri().clone();
                 let logins = client.logins.of_request(request.headers());
                 let caller = client
-                    .admit(
+                    .login(
                         logins,
                         uri.path(),
                         authorization.as_ref().map(HeaderValue::as_bytes),

@@ -156,8 +156,9 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     }
     let broker = node.broker();
     let start = transition::record_start(&config, &broker).await?;
+    let has_data = broker.status().cluster_id.is_some();
     // A mistaken secret would stay valid as a former one, so it is kept only once a cluster has accepted it. Members on loopback may have none.
-    let is_member = config.node.is_standalone || broker.status().cluster_id.is_some();
+    let is_member = config.node.is_standalone || has_data;
     let needs_secret = !config.node.peer_listen.ip().to_canonical().is_loopback();
     if (is_member && needs_secret) || config.secrets.all().len() > 1 {
         cluster_secret::keep(&config.secrets.all(), config.data()).await?;
@@ -189,22 +190,19 @@ async fn serve(config: Config, backup: recovery::Prepared) -> Result<(), Fatal> 
     let mut closing = Box::pin(security::close_peer_port(&config, &broker));
     let set_up = async {
         transition::before_clients(&config, transition, &broker).await?;
-        let serve_operator = async {
-            tokio::time::sleep(SET_UP_WITHIN).await;
-            gateways.serve_grpc(&broker);
-            gateways.failed().await
-        };
-        tokio::select! {
-            biased;
-            set_up = first_user::set_up(&config, &broker, start) => set_up?,
-            // A new disk has nothing to recover, and may lack the users that close it.
-            failed = serve_operator, if !start.has_new_disk => return Err(failed),
-        }
+        first_user::set_up(&config, &broker, start).await?;
         transition::record_set_up(config.data()).await
+    };
+    let serve_operator = async {
+        tokio::time::sleep(SET_UP_WITHIN).await;
+        gateways.serve_grpc(&broker);
+        gateways.failed().await
     };
     tokio::select! {
         biased;
         set_up = Box::pin(set_up) => set_up?,
+        // An empty node has nothing to recover, and may lack the users that close it.
+        failed = serve_operator, if has_data => return Err(failed),
         failed = &mut closing => return Err(failed),
         failure = node.failed() => return Err(recovery::stopped(&config, node, failure).await),
         at_once = signals.at_once() => return Err(at_once),

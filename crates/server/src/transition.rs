@@ -44,7 +44,7 @@ See docs/upgrading.md";
 #[derive(Clone, Copy)]
 pub(crate) struct Start<'a> {
     /// It belonged to no cluster, or has restored a backup.
-    pub(crate) has_new_disk: bool,
+    has_new_disk: bool,
     is_older_backup: bool,
     transition: &'a Transition,
 }

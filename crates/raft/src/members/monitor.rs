@@ -81,9 +81,9 @@ pub(crate) async fn run(
         leader_indexes.push_back(leader_index(&survey));
         let earlier = (leader_indexes.len() > BEHIND_AFTER_ROUNDS).then(|| leader_indexes.pop_front());
         let applied = cluster.state.applied().map_or(0, |id| id.index);
-        // The commit index becomes durable only with a flush. A standby that restarts without a leader would leave the last
-        // entry out of its backups.
-        if cluster.state.is_learner(cluster.identity.node_id)
+        // The commit index becomes durable only with a flush. After a restart without a leader, a standby would leave the last
+        // entry out of its backups, and the root would check a recovery's login without the last change of access.
+        if (cluster.identity.shard == ShardId::ROOT || cluster.state.is_learner(cluster.identity.node_id))
             && std::mem::replace(&mut flushed_at, applied) != applied
         {
             cluster.state.store.log.append(Vec::new(), Box::new(drop));

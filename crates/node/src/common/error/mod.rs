@@ -65,9 +65,12 @@ pub enum BrokerError {
     /// This node cannot decide, because its state may be outdated.
     #[error("this node is not up to date with a cluster; try again in a moment, or use another node")]
     NotCurrent,
-    /// The node has not finished its [start](crate::Broker::set_starting). The text says what it does meanwhile.
-    #[error("this node waits for a leader to set up its first user or its definitions, and until then {0}")]
-    Starting(String),
+    /// The node has not finished its [start](crate::Broker::set_starting).
+    #[error(
+        "this node waits for a leader to check its logins, or to set up its first user or its definitions; until then it serves \
+         only the commands of `quorate cluster`"
+    )]
+    Starting,
     /// The client has closed its socket or does not answer.
     #[error("the client has gone")]
     ClientGone,
@@ -178,7 +181,7 @@ impl BrokerError {
             Self::NoLeader
             | Self::ShardUnavailable(_)
             | Self::NotCurrent
-            | Self::Starting(_)
+            | Self::Starting
             | Self::Diverged(_) => Some(Duration::from_millis(50)),
             Self::Overloaded | Self::Busy(_) => Some(Duration::from_millis(100)),
             Self::ResourcesLow(_) => Some(Duration::from_secs(1)),

@@ -145,7 +145,7 @@ impl BrokerError {
             Self::NoLeader
             | Self::ShardUnavailable(_)
             | Self::NotCurrent
-            | Self::Starting(_)
+            | Self::Starting
             | Self::Diverged(_) => Reason::NoLeader,
             Self::Overloaded | Self::Busy(_) => Reason::Overloaded,
             Self::ResourcesLow(_) => Reason::ResourcesLow,
