@@ -11,8 +11,8 @@ const PIECE_BYTES_MAX: usize = 64 << 10;
 /// The text as UTF-8, without its byte order mark. Input without a mark must be UTF-8.
 ///
 /// A read fails with the kind [`InvalidData`](io::ErrorKind::InvalidData) if the input is malformed or has a zero
-/// character. Other encodings of ASCII are well-formed UTF-8 with zeros, and would otherwise be misread. The text before
-/// the error is read first.
+/// character. Other encodings of ASCII are well-formed UTF-8 with zeros, and would otherwise be misread. The text before a
+/// malformed character is read first.
 pub fn decode(input: impl Read) -> impl BufRead {
     BufReader::new(TextReader {
         input,
@@ -95,14 +95,12 @@ impl<R: Read> TextReader<R> {
             (self.decoder).decode_to_string_without_replacement(&piece[..len], &mut text, self.has_ended);
         self.input_bytes += consumed;
 
-        let zero_at = text.find('\0');
-        text.truncate(zero_at.unwrap_or(text.len()));
-        self.decoded = text.into_bytes().into();
         let cause = match result {
-            _ if zero_at.is_some() => {
+            _ if text.contains('\0') => {
                 "has a zero byte, so it may be UTF-32, or UTF-16 without a byte order mark".to_owned()
             }
             DecoderResult::Malformed(malformed, after) => {
+                self.decoded = text.into_bytes().into();
                 let offset = self.input_bytes - usize::from(malformed + after);
                 format!(
                     "is not valid {} at offset {offset}",
@@ -110,7 +108,10 @@ impl<R: Read> TextReader<R> {
                 )
             }
             DecoderResult::OutputFull => unreachable!("the capacity is that of the worst case"),
-            DecoderResult::InputEmpty => return Ok(()),
+            DecoderResult::InputEmpty => {
+                self.decoded = text.into_bytes().into();
+                return Ok(());
+            }
         };
         self.has_ended = true;
         self.problem = Some(format!("the text {cause}; save it as UTF-8"));
@@ -221,14 +222,12 @@ mod tests {
 
     #[test]
     fn the_lines_before_a_malformed_one_are_read() {
-        for bytes in [&b"password\n# f\xfcr\n"[..], b"password\na\0\n"] {
-            let mut read = lines(decode(bytes), 100);
-            assert_eq!(read.next().unwrap().unwrap(), b"password");
-            assert_eq!(
-                read.next().unwrap().unwrap_err().kind(),
-                io::ErrorKind::InvalidData
-            );
-        }
+        let mut read = lines(decode(&b"password\n# f\xfcr\n"[..]), 100);
+        assert_eq!(read.next().unwrap().unwrap(), b"password");
+        assert_eq!(
+            read.next().unwrap().unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
     }
 
     #[test]
