@@ -81,7 +81,7 @@ async fn a_survivor_whose_set_up_needs_a_leader_is_recovered_and_serves_no_clien
     cluster.restart(0).await?;
 
     status_with(&cluster, "`quorate cluster recover --lost node-").await?;
-    let refused = run(&cluster, "queue list --timeout 2s")?;
+    let refused = run(&cluster, "browse plain --local")?;
     assert!(refused.error.contains("until then it serves only"), "{refused:?}");
     let refused = run(&cluster, "cluster recover --lost node-1,node-2 --api-token wrong")?;
     assert!(

@@ -36,9 +36,11 @@ fn a_slow_disk_is_measured_but_one_slow_flush_is_not() {
         let cluster = Cluster::start(1).await;
         cluster.propose(declare(), &[]).await;
         let mut measured = Vec::new();
-        for flush_ms in [2, 2, 2, 900, 2, 2, 500, 500] {
-            cluster.places[0].latency.store(flush_ms, Ordering::SeqCst);
+        // The flush of an entry, and the later one of the commit index.
+        for (first_ms, later_ms) in [(2, 2), (2, 2), (2, 2), (900, 2), (2, 2), (2, 2), (500, 500)] {
+            cluster.places[0].latency.store(first_ms, Ordering::SeqCst);
             cluster.publish("one flush").await;
+            cluster.places[0].latency.store(later_ms, Ordering::SeqCst);
             tokio::time::sleep(Duration::from_secs(3)).await;
             measured.extend(cluster.nodes().filter_map(Consensus::recent_flush));
         }
