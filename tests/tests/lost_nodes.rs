@@ -68,6 +68,7 @@ async fn a_survivor_whose_set_up_needs_a_leader_is_recovered_and_serves_no_clien
     let mut cluster = Cluster::start(3).await?;
     cluster.kill(1).await?;
     let client = cluster.client().await?;
+    client.add_user("ops", Some("s3cret"), Role::Admin).await?;
     client.declare_queue("plain").send().await?;
     spread(&client, "plain", 10).await?;
     cluster.kill_together(&[0, 2]).await?;
@@ -83,9 +84,12 @@ async fn a_survivor_whose_set_up_needs_a_leader_is_recovered_and_serves_no_clien
     status_with(&cluster, "`quorate cluster recover --lost node-").await?;
     let refused = run(&cluster, "browse plain --local")?;
     assert!(refused.error.contains("until then it serves only"), "{refused:?}");
-    let refused = run(&cluster, "cluster recover --lost node-1,node-2 --api-token wrong")?;
+    let refused = run(
+        &cluster,
+        "cluster recover --lost node-1,node-2 --user ops --password wrong",
+    )?;
     assert!(
-        refused.code != 0 && refused.error.contains("login"),
+        refused.code == 1 && refused.error.contains("login is wrong"),
         "{refused:?}"
     );
     run(&cluster, &format!("cluster snapshot {}", cluster.endpoint(0)))?.exits(0)?;
