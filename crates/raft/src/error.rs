@@ -116,7 +116,7 @@ pub enum Failure {
 /// A member of an older release keeps the cluster below [the floor](MachineVersion::FLOOR) of machine versions.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OlderMember {
-    /// The named one does not support the floor.
+    /// The named member runs, and does not support the floor.
     #[error(
         "node {0} is running, and does not support machine version {floor}; this node can still go back. Either stop all \
          nodes and start them with this release, or first upgrade all nodes to the release before it, without \
@@ -124,7 +124,7 @@ pub enum OlderMember {
         floor = MachineVersion::FLOOR
     )]
     Running(String),
-    /// It waits for the named member.
+    /// The named member does not answer, and the last release raises the version only when all do.
     #[error(
         "node {0} does not answer, so the members of the former release stay below machine version {floor}; this node can \
          still go back. Either stop all nodes and start them with this release, or first bring that node back or remove it",

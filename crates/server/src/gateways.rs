@@ -197,7 +197,7 @@ impl Listeners {
 }
 
 impl Gateways {
-    /// Serves gRPC, unless it does. A starting node refuses all calls but those about the cluster.
+    /// Starts the gRPC gateway at the first call. A starting node refuses all calls but those about the cluster.
     pub(crate) fn serve_grpc(&mut self, broker: &Broker) {
         if let Some((listener, aliases)) = self.grpc.take() {
             let stop = told(self.stop_clients.subscribe());

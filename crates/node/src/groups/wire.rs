@@ -23,7 +23,7 @@ pub(crate) enum Encoding {
     /// MessagePack with the names of fields and variants, for queries and reports. A node ignores a field that it does not
     /// know, so a type can gain one with `#[serde(default)]`. `Some(None)` is read as `None`.
     Named,
-    /// Postcard, for payloads that carry messages. A type cannot gain a field, and new variants go to the end.
+    /// Postcard, for payloads that are large or frequent. A type cannot gain a field, and new variants go to the end.
     /// Release 0.6.0 knows no other encoding, so during its upgrade all payloads have this one.
     Positional,
 }

@@ -260,7 +260,7 @@ impl Requester {
     /// Retries across a change of leader, for the time of an election.
     async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
         let is_write = matches!(query, Query::Redrive { .. } | Query::Undo { .. });
-        // Names would add to the bytes of each message that is delivered, leased or moved, and of each queue ten times a second.
+        // Names would be repeated for each message, lease or queue, and these answers are large or frequent.
         let encoding = match query {
             Query::Content { .. }
             | Query::Chunks { .. }

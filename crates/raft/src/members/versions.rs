@@ -44,7 +44,8 @@ fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
     from_wire(hello.machine_version_min)..=from_wire(hello.machine_version_max)
 }
 
-/// Whether a member that answers runs the last release. One of this release may be held at the same version.
+/// Whether a member that answers runs the last release. The machine versions alone do not tell, because
+/// `--machine-version-max` lowers those of this release.
 fn has_last_release(survey: &Survey) -> bool {
     let mut answers = survey.peers.iter().filter_map(|peer| peer.hello.as_ref());
     answers.any(|hello| {
