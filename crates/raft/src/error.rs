@@ -2,6 +2,7 @@
 
 use quorate_core::ids::{MessageId, ShardId};
 use quorate_core::{MachineVersion, UnsupportedVersion};
+use quorate_storage::disk_failure_in;
 
 use crate::election::epoch::LeaderInfo;
 
@@ -39,12 +40,25 @@ pub enum StartError {
     /// A recovery could not write to the data directory.
     #[error("write to the data directory: {0}; check the disk, then repeat the command")]
     Recovery(#[from] std::io::Error),
-    /// The log or the snapshot could not be loaded, and the disk is full.
-    #[error("the disk is full: {0}; free some space, then start the node again")]
-    DiskFull(String),
+    /// The log or the snapshot could not be loaded, because the disk has refused an operation.
+    #[error(
+        "the disk is full or has failed: {0}; free some space or repair the disk, then start the node again"
+    )]
+    Disk(String),
     /// The log and the state do not fit together, or cannot be read.
     #[error("load the log: {0}")]
     Raft(String),
+}
+
+impl StartError {
+    /// The log or the snapshot could not be loaded, and only the text of the cause is known.
+    pub(crate) fn of_loading(cause: &impl ToString) -> Self {
+        let cause = cause.to_string();
+        match disk_failure_in(&cause) {
+            Some(_) => Self::Disk(cause),
+            None => Self::Raft(cause),
+        }
+    }
 }
 
 /// Why a running node must stop.
@@ -97,11 +111,7 @@ pub enum Failure {
     #[error(transparent)]
     OlderMember(OlderMember),
     /// This node's replica of a shard has failed.
-    #[error(
-        "the replica of shard {shard} has failed: {cause}. If only this replica is damaged, delete shards/{shard}-* in \
-         the data directory instead, and start the node, which copies it again. In a cluster of one, keep the data \
-         directory, and replace shards/{shard}-* with a complete copy"
-    )]
+    #[error("the replica of shard {shard} has failed: {cause}. {}", replica_advice(*shard, cause))]
     Replica {
         /// The shard.
         shard: ShardId,
@@ -111,6 +121,18 @@ pub enum Failure {
     /// Consensus cannot go on: a bug, or a log that does not fit the state.
     #[error("consensus cannot go on: {0}")]
     Consensus(String),
+}
+
+fn replica_advice(shard: ShardId, cause: &str) -> String {
+    match disk_failure_in(cause) {
+        Some(_) => {
+            "Keep its directory, and start the node again when the disk works and has space".to_owned()
+        }
+        None => format!(
+            "If only this replica is damaged, delete shards/{shard}-* in the data directory instead, and start the node, which \
+             copies it again. In a cluster of one, keep the data directory, and replace shards/{shard}-* with a complete copy"
+        ),
+    }
 }
 
 /// A member of an older release keeps the cluster below [the floor](MachineVersion::FLOOR) of machine versions.

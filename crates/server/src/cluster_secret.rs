@@ -116,7 +116,11 @@ fn read(path: &Path) -> Result<Vec<ClusterSecret>, Fatal> {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(Vec::new())
         }
-        Err(error) => Err(damaged(error.to_string())),
+        Err(error) if error.kind() == ErrorKind::InvalidData => Err(damaged(error.to_string())),
+        Err(error) => Err(Fatal::new(
+            Exit::Storage,
+            format!("read {}: {error}", path.display()),
+        )),
     }
 }
 

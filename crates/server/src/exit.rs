@@ -7,7 +7,7 @@
 //! | 2 | usage or configuration error | correct it; a restart does not help |
 //! | 3 | an operator command has an unknown outcome | check whether it was applied, then retry |
 //! | 4 | no node is reachable | |
-//! | 10 | a disk write or sync failed, or the disk is full | check the disk, then restart |
+//! | 10 | a disk read, write or sync failed, or the disk is full | check the disk, then restart |
 //! | 11 | data is damaged, too new, another node's, superseded or ahead of the leader's; unreadable backup | do not restart |
 //! | 12 | the node was removed from its cluster | wipe it and add it as a new node |
 //! | 13 | an address is in use or cannot be bound | |
@@ -155,7 +155,7 @@ pub(crate) fn report_as_json(result: Result<(), Fatal>) -> ExitCode {
 pub(crate) fn not_started(error: &StartError) -> Fatal {
     let exit = match error {
         StartError::Config(_) | StartError::OlderMember(_) | StartError::RecoveryRefused(_) => Exit::Usage,
-        StartError::Recovery(_) | StartError::DiskFull(_) => Exit::Storage,
+        StartError::Recovery(_) | StartError::Disk(_) => Exit::Storage,
         StartError::Listen { .. } => Exit::Address,
         StartError::Open(problem) if has_io_error(problem) => Exit::Storage,
         StartError::Open(_) | StartError::Raft(_) | StartError::Backup { .. } => Exit::Data,

@@ -180,7 +180,9 @@ impl OpenVolumes {
             let damaged = |what: String| OpenError::damaged(&path, what);
             if is_newest {
                 volume.continue_flushes();
-                sequence = volume.sequence().map_err(|error| damaged(error.to_string()))?;
+                sequence = volume
+                    .sequence()
+                    .map_err(|error| OpenError::unreadable(&path, error))?;
                 if sequence < reached {
                     return Err(damaged(format!(
                         "confirmed data is missing: the volume ends at flush {sequence}, but flush {reached} was confirmed"

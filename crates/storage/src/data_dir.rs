@@ -110,11 +110,11 @@ impl DirLock {
         }
         refuse_foreign(paths)?;
         let dir_lock = Self::take(paths)?;
-        if paths.identity.exists() {
+        if files::exists(&paths.identity)? {
             let (node, engine, format) = read_identity(&paths.identity)?;
             return Ok((dir_lock, Found::Node(node, engine, format)));
         }
-        if paths.data.exists() && !paths.creating.exists() {
+        if files::exists(&paths.data)? && !files::exists(&paths.creating)? {
             return Err(OpenError::damaged(&paths.identity, "it is missing"));
         }
         Ok((dir_lock, Found::Nothing))
@@ -122,11 +122,10 @@ impl DirLock {
 }
 
 fn refuse_foreign(paths: &Paths) -> Result<(), OpenError> {
-    if [&paths.lock, &paths.identity, &paths.creating]
-        .iter()
-        .any(|ours| ours.exists())
-    {
-        return Ok(());
+    for ours in [&paths.lock, &paths.identity, &paths.creating] {
+        if files::exists(ours)? {
+            return Ok(());
+        }
     }
     let found = files::names(&paths.dir)?
         .into_iter()

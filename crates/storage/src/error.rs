@@ -1,7 +1,7 @@
 //! Errors from opening a store, and from operations on an open store.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// An operation on an open store failed.
@@ -71,9 +71,29 @@ impl StorageError {
         }
     }
 
+    /// Whether the disk has refused an operation, which says nothing about the data on it.
+    #[must_use]
+    pub fn is_disk_failure(&self) -> bool {
+        matches!(self, StorageError::Io { source, .. } if is_disk_failure(source))
+    }
+
     pub(crate) fn corrupt(what: impl Into<String>) -> Self {
         StorageError::Corrupt { what: what.into() }
     }
+}
+
+/// The other errors mean that a file is missing, truncated or malformed.
+pub(crate) fn is_disk_failure(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+    !matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
+}
+
+/// The failure of the disk that a text reports. openraft's errors and sled's panics keep only the text of their cause.
+#[must_use]
+pub fn disk_failure_in(text: &str) -> Option<io::Error> {
+    let (_, rest) = (text.split_once("(os error ")).or_else(|| text.split_once("Os { code: "))?;
+    let code = rest.split([')', ',']).next()?.parse().ok()?;
+    Some(io::Error::from_raw_os_error(code)).filter(is_disk_failure)
 }
 
 /// The store could not be opened.
@@ -147,5 +167,38 @@ impl OpenError {
             file: file.into(),
             what: what.into(),
         }
+    }
+
+    /// A failed read of `file`, which is damage unless the disk has failed.
+    pub(crate) fn unreadable(file: &Path, error: StorageError) -> Self {
+        match error.is_disk_failure() {
+            true => error.into(),
+            false => Self::damaged(file, error.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+
+    #[test]
+    fn a_failure_of_the_disk_is_no_damage() {
+        let read = |error| OpenError::unreadable(Path::new("log"), StorageError::io("read")(error));
+        for code in [libc::ENOSPC, libc::EDQUOT, libc::EIO, libc::EROFS] {
+            let error = io::Error::from_raw_os_error(code);
+            for text in [format!("write: {error}"), format!("called unwrap on {error:?}")] {
+                assert_eq!(disk_failure_in(&text).unwrap().raw_os_error(), Some(code));
+            }
+            assert_matches!(read(error), OpenError::Storage(_));
+        }
+        assert_matches!(
+            read(io::ErrorKind::UnexpectedEof.into()),
+            OpenError::Damaged { .. }
+        );
+        let missing = io::Error::from_raw_os_error(libc::ENOENT);
+        assert!(disk_failure_in(&missing.to_string()).is_none());
     }
 }

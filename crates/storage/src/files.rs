@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 #[cfg(target_os = "linux")]
@@ -45,6 +45,37 @@ pub(crate) fn drop_cache(path: &Path) -> Result<(), StorageError> {
             path.display()
         )))?;
     Ok(())
+}
+
+/// Reads a whole file into the page cache, to find out whether the disk can read it.
+pub(crate) fn read_through(path: &Path) -> Result<(), StorageError> {
+    let read = || {
+        let (file, mut buffer, mut at) = (File::open(path)?, vec![0; 1 << 20], 0);
+        while let count @ 1.. = file.read_at(&mut buffer, at)? {
+            at += count as u64;
+        }
+        Ok(())
+    };
+    read().map_err(StorageError::io(format!("read {}", path.display())))
+}
+
+/// Unlike [`Path::exists`], it does not take a failure of the disk for a missing file.
+pub(crate) fn exists(path: &Path) -> Result<bool, StorageError> {
+    Ok(metadata(path)?.is_some())
+}
+
+/// None if nothing has this path.
+pub(crate) fn metadata(path: &Path) -> Result<Option<fs::Metadata>, StorageError> {
+    match fs::metadata(path) {
+        Ok(metadata) => Ok(Some(metadata)),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        Err(error) => Err(StorageError::io(format!("look up {}", path.display()))(error)),
+    }
+}
+
+/// As [`exists`], for a directory.
+pub(crate) fn is_dir(path: &Path) -> Result<bool, StorageError> {
+    Ok(metadata(path)?.is_some_and(|metadata| metadata.is_dir()))
 }
 
 /// Makes the name of `path` durable in the directory that holds it.

@@ -102,7 +102,7 @@ mod working_copy;
 
 pub use contents::{Content, Contents, LiveContent, TransferProgress};
 pub use data_dir::RESTORE_FILE;
-pub use error::{OpenError, StorageError};
+pub use error::{OpenError, StorageError, disk_failure_in};
 pub use files::DiskSpace;
 pub use journal::{Coverage, Journal, JournalStats};
 pub use log::{Done, FLUSH_BUCKETS, Log, LogStats, Record};

@@ -108,7 +108,7 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
 }
 
 fn open_segments(paths: &Paths, options: &Options) -> Result<Segments, OpenError> {
-    if !paths.log.is_dir() {
+    if !files::is_dir(&paths.log)? {
         return Err(OpenError::damaged(&paths.log, "it is missing"));
     }
     Segments::open(
@@ -159,7 +159,7 @@ fn look_around(paths: &Paths, backend: &dyn Backend) -> Result<(u64, u64), OpenE
         MarkerFile::read(&paths.contents_flush_marker)?,
     );
     for dir in [&paths.images, &paths.contents] {
-        if !dir.is_dir() {
+        if !files::is_dir(dir)? {
             return Err(OpenError::damaged(dir, "it is missing"));
         }
     }
@@ -178,7 +178,7 @@ pub(crate) fn check_log(
     options: &Options,
 ) -> Result<(Recovered, RecoveredMeta, Option<SnapshotInfo>), OpenError> {
     let damaged = |what: String| OpenError::damaged(&paths.log, what);
-    let unreadable = |error: StorageError| damaged(error.to_string());
+    let unreadable = |error| OpenError::unreadable(&paths.log, error);
     let recovered = Recovered::read(log, options.tail_bytes).map_err(unreadable)?;
     let recovered_meta = RecoveredMeta::read(log).map_err(unreadable)?;
     let image = snapshots::read_pointer(log).map_err(unreadable)?;

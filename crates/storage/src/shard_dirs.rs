@@ -24,7 +24,7 @@ impl ShardDirs {
 
     /// The names of all. Completes interrupted deletions.
     pub fn names(&self) -> Result<Vec<String>, StorageError> {
-        if !self.0.exists() {
+        if !files::exists(&self.0)? {
             return Ok(Vec::new());
         }
         let (deleted, names): (Vec<_>, _) = files::names(&self.0)?
@@ -57,7 +57,7 @@ impl ShardDirs {
     pub fn owner(&self, name: &str, named: u16) -> Result<Option<u64>, OpenError> {
         let dir = self.path(name);
         let file = dir.join(LABEL);
-        if !file.exists() {
+        if !files::exists(&file)? {
             return Ok(None);
         }
         let label = fs::read(&file).map_err(StorageError::io(format!("read {}", file.display())))?;
@@ -72,7 +72,7 @@ impl ShardDirs {
 
     /// Renames the directory of a store that is closed, if it exists.
     pub fn rename(&self, name: &str, to: &str) -> Result<(), StorageError> {
-        match self.path(name).exists() {
+        match files::exists(&self.path(name))? {
             true => files::rename(&self.path(name), &self.path(to)),
             false => Ok(()),
         }
@@ -81,7 +81,7 @@ impl ShardDirs {
     /// Deletes the directory of a store that is closed, if it exists.
     pub fn delete(&self, name: &str) -> Result<(), StorageError> {
         let (path, deleted) = (self.0.join(name), self.0.join(format!("{name}{DELETED}")));
-        if !path.exists() {
+        if !files::exists(&path)? {
             return Ok(());
         }
         files::rename(&path, &deleted)?;

@@ -53,9 +53,9 @@ fn create_bodies(paths: &Paths, options: &Options) -> Result<Segments, StorageEr
 /// Opens the log database of an existing directory. What can be checked without sled is checked before anything
 /// changes. `has_references` is false for format 6.
 pub(crate) fn open(paths: &Paths, has_references: bool, options: &Options) -> Result<Indirect, OpenError> {
-    let interrupted = !paths.log.exists() && paths.log_old.exists();
+    let interrupted = !files::exists(&paths.log)? && files::exists(&paths.log_old)?;
     sled::inspect(if interrupted { &paths.log_old } else { &paths.log })?;
-    if has_references && !paths.bodies.is_dir() {
+    if has_references && !files::is_dir(&paths.bodies)? {
         return Err(OpenError::damaged(&paths.bodies, "it is missing"));
     }
     let open_bodies = || Segments::open(&paths.bodies, 1, options.log_segment_bytes, RecoveryMode::Disk);
@@ -66,7 +66,7 @@ pub(crate) fn open(paths: &Paths, has_references: bool, options: &Options) -> Re
     let log = Indirect::new(Arc::new(open_database(&paths.log)?));
     if let Some(bodies) = bodies {
         log.enable(Arc::new(bodies))
-            .map_err(|error| OpenError::damaged(&paths.log, error.to_string()))?;
+            .map_err(|error| OpenError::unreadable(&paths.log, error))?;
     }
     Ok(log)
 }

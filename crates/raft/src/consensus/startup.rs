@@ -40,9 +40,6 @@ use crate::store::contents::Reader;
 use crate::store::log_store::{LogStore, contents_of};
 use crate::types::{Member, Raft};
 
-/// A failed start with fewer free bytes than this is reported as a full disk.
-const DISK_FULL_BYTES: u64 = 8 << 20;
-
 impl Consensus {
     /// Opens the data directory, restores the state and joins the cluster. `observer` also sees the entries
     /// that are replayed before this returns. The `extra` routes are served on the peer port beside the Raft
@@ -270,11 +267,7 @@ async fn start_raft(
     ))
     .await
     .map(Raft::new)
-    .map_err(|error| match state.store.disk_space() {
-        // openraft keeps only the text of the cause.
-        Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
-        _ => StartError::Raft(error.to_string()),
-    })?;
+    .map_err(|error| not_loaded(&state.store, &error))?;
     crate::recovery::replace_superseded_id(&identity, &state).await?;
     let membership = Membership {
         raft,
@@ -291,13 +284,21 @@ async fn start_raft(
     if is_root && membership.state.is_below_floor() {
         // openraft publishes the members only once its core runs.
         let is_running = membership.raft.with_raft_state(|_| ()).await;
-        is_running.map_err(|error| StartError::Raft(error.to_string()))?;
+        is_running.map_err(|error| not_loaded(&membership.state.store, &error))?;
         if let Err(older) = membership.check_members_reach_floor(&membership.survey().await) {
             let _ = membership.raft.shutdown().await;
             return Err(older.into());
         }
     }
     Ok(membership)
+}
+
+/// openraft may report only a consequence of a failed write, such as a closed channel.
+fn not_loaded(store: &Store, error: &impl ToString) -> StartError {
+    match store.log.failed() {
+        Some(failure) if failure.is_disk_failure() => StartError::Disk(failure.to_string()),
+        _ => StartError::of_loading(error),
+    }
 }
 
 /// Opens the store on the blocking pool, or inline on a simulated disk.

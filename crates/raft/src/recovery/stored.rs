@@ -41,7 +41,7 @@ impl StoredGroup {
             let identity = store.identity();
             let mut machine = MachineAdapter::new(identity.node_id, Arc::clone(&store), Arc::new(Unobserved));
             let last = recovery::replay(&mut machine).await;
-            let last = last.map_err(|error| StartError::Raft(error.to_string()))?;
+            let last = last.map_err(|error| StartError::of_loading(&error))?;
             Ok(Self {
                 end: LogEnd {
                     cluster: identity.cluster_id,

@@ -149,8 +149,7 @@ impl Volume {
                     .backend
                     .open_volume(path, SPACES, VolumeState::Open)?;
                 check_owner(&*engine, path, volume_cache.node)?;
-                let summary =
-                    read_held(&*engine).map_err(|error| OpenError::damaged(path, error.to_string()))?;
+                let summary = read_held(&*engine).map_err(|error| OpenError::unreadable(path, error))?;
                 (Some(engine), summary, false)
             }
         };
@@ -583,7 +582,7 @@ pub(super) fn reopen(
 
 /// Refuses a volume of another node.
 fn check_owner(engine: &dyn Engine, path: &Path, node: u64) -> Result<(), OpenError> {
-    let owner = read_number(engine, NODE).map_err(|error| OpenError::damaged(path, error.to_string()))?;
+    let owner = read_number(engine, NODE).map_err(|error| OpenError::unreadable(path, error))?;
     let owner = owner.ok_or_else(|| OpenError::damaged(path, "it has no node id"))?;
     refuse_stranger(path, owner, node)
 }

@@ -614,7 +614,7 @@ pub(crate) fn linked_path(dir: &Path) -> PathBuf {
 /// Checks that a closed volume has its segment file, without changing it.
 pub(crate) fn inspect(dir: &Path) -> Result<(), OpenError> {
     let first = path_of(dir, 1);
-    match first.is_file() {
+    match files::metadata(&first)?.is_some_and(|metadata| metadata.is_file()) {
         true => Ok(()),
         false => Err(OpenError::damaged(first, "it is missing")),
     }

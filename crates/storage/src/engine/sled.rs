@@ -9,6 +9,8 @@
 //! - no background flusher: a flush happens only when a caller waits for it;
 //! - `snap.*.generating`, left by a crash during open, is removed before opening, because sled mistakes it for a
 //!   corrupt snapshot and then refuses every open;
+//! - the file is read once before opening, because sled takes a failed read for the end of its log, and overwrites
+//!   what follows;
 //! - every call is wrapped in [`caught`], because sled panics on some corruption, and when it closes a database on a
 //!   failing disk.
 
@@ -21,7 +23,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::{Engine, Pair, SLOT_LEN_MAX, Space, SpaceIter, VALUE_LEN_MAX};
-use crate::error::{OpenError, StorageError};
+use crate::error::{OpenError, StorageError, disk_failure_in, is_disk_failure};
 use crate::meta::SLOTS;
 use crate::panics::caught;
 use crate::{files, hook};
@@ -58,13 +60,14 @@ impl SledEngine {
     /// When this returns the directory and its files are themselves durable, so that a later flush need
     /// only care for the contents.
     pub(crate) fn open(path: &Path, spaces: &[&str], cache_bytes: u64) -> Result<Self, OpenError> {
-        let created = !path.exists();
+        let created = !files::exists(path)?;
         if !created {
             remove_unfinished_snapshots(path)?;
             // After a crash of the process alone, part of the file may be in the page cache only. sled would
             // read it, and make a snapshot durable that relies on it.
             files::sync(&path.join("db"))?;
             files::drop_cache(&path.join("db"))?;
+            files::read_through(&path.join("db"))?;
         }
         let config = sled::Config::new()
             .path(path)
@@ -128,7 +131,12 @@ impl SledEngine {
                     return Err(StorageError::io(format!("open database {}", path.display()))(error).into());
                 }
                 Ok(Err(error)) => return Err(OpenError::damaged(path.join("db"), error.to_string())),
-                Err(panic) => return Err(OpenError::damaged(path.join("db"), panic)),
+                Err(panic) => {
+                    return Err(OpenError::unreadable(
+                        &path.join("db"),
+                        panicked(path, "open", &panic),
+                    ));
+                }
             }
         }
     }
@@ -144,7 +152,7 @@ impl SledEngine {
 
     fn failed(&self, action: &str, error: sled::Error) -> StorageError {
         match error {
-            sled::Error::Io(error) if error.kind() == ErrorKind::StorageFull => {
+            sled::Error::Io(error) if is_disk_failure(&error) => {
                 StorageError::io(format!("{action} in {}", self.path.display()))(error)
             }
             _ => StorageError::Engine {
@@ -158,10 +166,7 @@ impl SledEngine {
     fn call<T>(&self, action: &str, call: impl FnOnce() -> sled::Result<T>) -> Result<T, StorageError> {
         match caught(call) {
             Ok(result) => result.map_err(|error| self.failed(action, error)),
-            Err(panic) => Err(StorageError::Engine {
-                path: self.path.clone(),
-                what: format!("{action} panicked: {panic}"),
-            }),
+            Err(panic) => Err(panicked(&self.path, action, &panic)),
         }
     }
 
@@ -282,6 +287,16 @@ impl Engine for SledEngine {
     }
 }
 
+fn panicked(path: &Path, action: &str, panic: &str) -> StorageError {
+    match disk_failure_in(panic) {
+        Some(error) => StorageError::io(format!("{action} in {}", path.display()))(error),
+        None => StorageError::Engine {
+            path: path.to_owned(),
+            what: format!("{action} panicked: {panic}"),
+        },
+    }
+}
+
 fn as_bytes(pair: sled::Result<(sled::IVec, sled::IVec)>) -> sled::Result<Pair> {
     pair.map(|(key, value)| (to_bytes(&key), to_bytes(&value)))
 }
@@ -302,7 +317,7 @@ fn first_blob(path: &Path) -> Option<PathBuf> {
 pub(crate) fn inspect(path: &Path) -> Result<(), OpenError> {
     for name in ["conf", "db", "blobs"] {
         let file = path.join(name);
-        if !file.exists() {
+        if !files::exists(&file)? {
             return Err(OpenError::damaged(file, "it is missing"));
         }
     }

@@ -12,6 +12,7 @@ on_each_engine!(
     a_second_store_is_locked_out,
     a_newer_format,
     missing_and_damaged_files,
+    a_path_that_cannot_be_looked_up_is_not_called_missing,
     the_log_of_another_node,
     an_older_copy_of_a_database,
     damage_inside_the_log_is_never_silent,
@@ -110,6 +111,32 @@ fn a_newer_format(engine: LogEngine) {
         ),
         "{error}"
     );
+}
+
+fn a_path_that_cannot_be_looked_up_is_not_called_missing(engine: LogEngine) {
+    let (dir, aside) = (filled(engine), tempdir().unwrap());
+    let volume = "data/contents/0000000000000001/0000000000000001";
+    for name in [
+        "IDENTITY",
+        "data/log",
+        "data/snap",
+        "data/contents",
+        log_file(engine),
+        volume,
+    ] {
+        let (path, moved) = (dir.path().join(name), aside.path().join("moved"));
+        fs::rename(&path, &moved).unwrap();
+        // A link to itself makes each look-up fail, as a failing disk does.
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        let error = Store::open(dir.path(), Options::default()).err().expect(name);
+        assert!(
+            matches!(&error, OpenError::Storage(cause) if cause.is_disk_failure()),
+            "{name}: {error}"
+        );
+        fs::remove_file(&path).unwrap();
+        fs::rename(&moved, &path).unwrap();
+    }
+    Store::open(dir.path(), Options::default()).unwrap();
 }
 
 fn missing_and_damaged_files(engine: LogEngine) {
