@@ -417,6 +417,13 @@ def test_the_login_of_the_amqp_url_is_used(brokers: Brokers) -> None:
     assert brokers.count_here("jobs") == 1
 
 
+def test_a_login_that_does_not_see_all_queues_is_refused(brokers: Brokers) -> None:
+    brokers.fill("jobs", [b""])
+    Management(PORT).put("users/watcher", password="secret", tags="monitoring")
+    source = f"--from={FROM.replace('guest:guest', 'watcher:secret')}"
+    assert "the tag administrator" in brokers.migrate(source, "--no-definitions", code=1)
+
+
 def test_a_stream_is_copied_once_and_its_offsets_are_reported(brokers: Brokers) -> None:
     def publish(channel: BlockingChannel, bodies: list[bytes]) -> None:
         channel.tx_select()

@@ -99,8 +99,24 @@ impl Source {
                 "{address} is Quorate; --from takes the URL of RabbitMQ"
             )));
         }
+        this.check_administrator().await?;
         this.amqp = RefCell::new(amqp.map_or_else(|| this.reported_ports(), |given| [given].into()));
         Ok(this)
+    }
+
+    /// RabbitMQ leaves queues and policies out of its lists for any other user, without an error.
+    async fn check_administrator(&self) -> Result<(), Failure> {
+        if is_administrator(&self.get("whoami").await?) {
+            return Ok(());
+        }
+        Err(Failure::Partly {
+            class: Class::Refused,
+            message: format!(
+                "RabbitMQ shows all queues and policies only to an administrator, and '{}' is none; give that user the tag \
+                 administrator, or use another login in --from",
+                self.management_login.user
+            ),
+        })
     }
 
     /// The AMQP listeners that match `--from` in having TLS, or the other listeners if none does. The node that has answered is
@@ -315,6 +331,15 @@ impl Overview {
     }
 }
 
+/// Before 3.9, RabbitMQ joins the tags of a user with commas.
+fn is_administrator(user: &Value) -> bool {
+    match &user["tags"] {
+        Value::Array(tags) => tags.iter().any(|tag| tag == "administrator"),
+        Value::String(tags) => tags.split(',').any(|tag| tag.trim() == "administrator"),
+        _ => false,
+    }
+}
+
 /// An error with its causes, and with the flags of this command in its advice.
 pub(super) fn describe(error: &anyhow::Error) -> String {
     let text = format!("{error:#}").replace("--tls-ca", "--from-ca");
@@ -342,6 +367,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_the_tag_administrator_shows_all_queues() {
+        let has = |tags: Value| is_administrator(&json!({ "tags": tags }));
+        assert!(has(json!(["management", "administrator"])) && has(json!("management,administrator")));
+        assert!(!has(json!(["monitoring", "policymaker"])) && !has(json!("")) && !has(json!(null)));
+    }
 
     #[test]
     fn the_nodes_of_a_cluster_without_a_name_announce_their_own() {
