@@ -164,7 +164,7 @@ impl Report<'_> {
             let before = std::mem::replace(&mut self.done, done);
             if self.done.has_missed && !before.has_missed {
                 self.warn(
-                    "retention, a trim or a purge has removed messages before the replay reached them"
+                    "retention, a trim, a restore or a recovery has removed messages before the replay reached them"
                         .to_owned(),
                 );
             }

@@ -195,3 +195,53 @@ async fn a_continued_replay_says_that_it_ignores_new_times() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_misses_what_a_later_restore_has_lost() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    let folder = tempfile::tempdir()?;
+    let backup = folder.path().join("backup");
+    let backup = backup.to_str().context("a path that is no text")?;
+    let ack = |queue: &str, count: usize| {
+        shown(&cluster, &format!("publish {queue} --count {count}"))?;
+        shown(&cluster, &format!("consume {queue} --count {count}"))
+    };
+    // The backup has a part of the first history, nothing of the second, and all of the third.
+    let queues = [("part", 2, 2), ("nothing", 0, 2), ("all", 2, 0)];
+    for (queue, before, _) in queues {
+        one(
+            &cluster,
+            &format!("queue declare {queue} --keep-acked 1h --keep-bytes 1MiB"),
+        )?;
+        (before > 0).then(|| ack(queue, before)).transpose()?;
+    }
+    shown(&cluster, &format!("cluster backup {backup}"))?;
+    let mut cursors = Vec::new();
+    for (queue, _, after) in queues {
+        (after > 0).then(|| ack(queue, after)).transpose()?;
+        let begun = client.replay(queue).max(1).send().await?;
+        cursors.push(begun.cursor.context("it has ended")?);
+    }
+    cluster.kill(0).await?;
+    cluster.wipe(0)?;
+    cluster.start_with(0, &["--restore", backup]).await?;
+    cluster.ready().await?;
+
+    let client = cluster.client().await?;
+    for ((queue, before, after), cursor) in queues.into_iter().zip(cursors) {
+        let rest = client.replay(queue).resume(cursor).send().await?;
+        assert_eq!(
+            (rest.replayed, rest.has_missed),
+            (before.max(1) as u64 - 1, after > 0),
+            "{queue}"
+        );
+        let anew = client.replay(queue).send().await?;
+        assert_eq!(
+            (anew.replayed, anew.has_missed),
+            (before as u64, false),
+            "{queue}"
+        );
+    }
+    Ok(())
+}

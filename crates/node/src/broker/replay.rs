@@ -58,7 +58,7 @@ pub struct Replayed {
     pub messages: u64,
     /// Of their bodies.
     pub bytes: u64,
-    /// Whether messages were removed before the replay reached them.
+    /// Whether messages were removed, or lost by a restore or a recovery, before the replay reached them.
     pub has_missed: bool,
     /// About how many kept messages are still to be looked at, matching or not.
     pub remaining: u64,
@@ -209,7 +209,14 @@ impl Broker {
         let (start, mut partitions) = (Start::At(Timestamp(times[0])), Vec::new());
         for partition in 0..self.groups().known_groups_of(&replay.queue).len() {
             let (offset, extent) = seek(&self.requester, (&replay.queue, queue), partition, start).await?;
-            partitions.push([offset, extent.next_offset]);
+            // The next offset may lie behind a gap. An end right after a message shows whether a later gap has taken any.
+            let (last, now) = seek(&self.requester, (&replay.queue, queue), partition, Start::Last).await?;
+            let end = if now.messages == 0 {
+                extent.next_offset
+            } else {
+                last + 1
+            };
+            partitions.push([offset, end]);
         }
         // The groups of a queue in the same placement are in their partitions already.
         let targets = self
@@ -269,8 +276,10 @@ impl Broker {
                 .read_kept(&replay.queue, partition.number as usize, read)
                 .await?;
             if page.from > *next || page.messages.is_empty() {
-                // A gap behind the oldest message is one that a recovery has left.
-                let has_missed = scanned == 0 && *next < page.extent.first_offset;
+                // A gap behind the oldest message is one that a recovery has left. If that came before the replay began, the gap ends
+                // within the replay. A later one skips past the end, or leaves a history that ends too soon.
+                let is_lost = page.from > *end || (page.messages.is_empty() && page.from < *end);
+                let has_missed = scanned == 0 && (*next < page.extent.first_offset || is_lost);
                 if scanned == 0 {
                     *next = if page.messages.is_empty() { *end } else { page.from };
                 }
