@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_values::timestamp_ms;
+use quorate_values::{for_broker, timestamp_ms};
 
 /// The end of the year 9999, beyond which a timestamp has no RFC 3339 form.
 const RFC3339_END_MS: u64 = 253_402_300_800_000;
@@ -15,14 +15,17 @@ pub(crate) fn now_ms() -> u64 {
     since_epoch(SystemTime::now()).unwrap_or(0)
 }
 
-/// The time that has this age now. Never 0, which the API reads as no time.
+/// The time that has this age now, [as the broker takes it](for_broker).
 pub(crate) fn ms_ago(age: Duration) -> u64 {
-    now_ms().saturating_sub(crate::json::millis(age)).max(1)
+    for_broker(now_ms().saturating_sub(crate::json::millis(age)))
 }
 
 /// Parses a delivery time, which the broker limits to ten years ahead. The broker checks it again by cluster time.
 pub(crate) fn delivery_time(text: &str) -> Result<u64, String> {
-    within_horizon(timestamp_ms(text)?, now_ms())
+    match timestamp_ms(text)? {
+        0 => Ok(0),
+        at_ms => within_horizon(for_broker(at_ms), now_ms()),
+    }
 }
 
 fn within_horizon(at_ms: u64, now_ms: u64) -> Result<u64, String> {

@@ -59,6 +59,7 @@ pub use services::{admin, relay, session};
 pub use shard::journal;
 pub use shard::stats::{activity, rates};
 
+pub use common::times::check_time;
 pub use config::Config;
 pub use error::{BrokerError, Class, Reason};
 pub use groups::{SUPERSEDED_PREFIX, UNUSED_PREFIX};

@@ -32,9 +32,17 @@ pub fn host(text: &str) -> Result<&str, String> {
 ///
 /// # Errors
 ///
-/// If it is neither, or the port would be 0.
+/// If it is neither, or the port would be 0, or an IPv6 address without brackets seems to end in a port.
 pub fn address(text: &str, default_port: u16) -> Result<String, String> {
     let text = text.trim();
+    if let Some((ip, port)) = text.rsplit_once(':')
+        && ip.parse::<Ipv6Addr>().is_ok()
+        && matches!(port.parse(), Ok(CLIENT_PORT | PEER_PORT))
+    {
+        return Err(format!(
+            "`{text}` is ambiguous; write [{ip}]:{port}, or [{text}] for a host"
+        ));
+    }
     let parts = match (host(text), text.rsplit_once(':')) {
         // A number alone is more likely a port than a host.
         (Ok(host), _) => host.parse::<u32>().is_err().then_some((host, default_port)),
@@ -99,6 +107,7 @@ mod tests {
             "a:1:2",
             "http://a:1",
             "7400",
+            "::1:7400",
         ] {
             assert!(address(wrong, 7).is_err(), "{wrong}");
         }

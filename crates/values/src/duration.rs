@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 ///
 /// # Errors
 ///
-/// If it is malformed or has no unit, or has the unit `M`, which people use for minutes and for months.
+/// If it is malformed or has a number without a unit, or if people use its unit for minutes and for months: `M`, and the `m` of
+/// `1y 6m` or `6m 2d`.
 pub fn duration(text: &str) -> Result<std::time::Duration, String> {
     if text
         .split(|character: char| !character.is_alphabetic())
@@ -18,8 +19,28 @@ pub fn duration(text: &str) -> Result<std::time::Duration, String> {
         return Err("the unit M is ambiguous; write 5m for minutes or 5months for months".to_owned());
     }
     let text = text.trim().to_lowercase();
+    let terms = terms(&text);
+    let unit = |term: &str| String::from_iter(term.chars().filter(|character| character.is_alphabetic()));
+    let is_in_place_of_months = |[first, second]: &[&str; 2]| {
+        let (first, second) = (unit(first), unit(second));
+        (first.starts_with('y') && second == "m") || (first == "m" && second.starts_with(['w', 'd']))
+    };
+    if terms.array_windows().any(is_in_place_of_months) {
+        return Err("the unit m is ambiguous beside years, weeks or days; write min or months".to_owned());
+    }
+    // humantime would read `1 30m` as 130 minutes.
+    let has_two_numbers = |term: &&str| {
+        let words = term.split_whitespace();
+        words
+            .filter(|word| word.contains(|character: char| character.is_ascii_digit()))
+            .count()
+            > 1
+    };
+    if terms.iter().any(has_two_numbers) {
+        return Err("each number needs a unit; write it like 1h 30m".to_owned());
+    }
     // The terms are added here, because humantime panics if their sum carries into a second too many.
-    terms(&text)
+    terms
         .into_iter()
         .try_fold(std::time::Duration::ZERO, |sum, term| {
             let span = humantime::parse_duration(term)
@@ -90,6 +111,7 @@ mod tests {
             ("5Min", 300_000),
             ("1.5s", 1_500),
             ("0", 0),
+            ("1d 6m", 86_760_000),
             ("1h30m 1.5 s", 5_401_500),
         ] {
             assert_eq!(duration(text).map(|span| span.as_millis()), Ok(ms), "{text}");
@@ -102,12 +124,13 @@ mod tests {
             "",
             "75",
             "1m 5",
+            "1 30m",
             "18446744073709551615s 1000000000ns",
             "0.5s0.5s 18446744073709551615s",
         ] {
             assert!(duration(bad).is_err(), "{bad}");
         }
-        for ambiguous in ["5M", "1H30M", "5 M 3s"] {
+        for ambiguous in ["5M", "1H30M", "5 M 3s", "1y6m", "6m 2days"] {
             assert!(
                 duration(ambiguous).unwrap_err().contains("ambiguous"),
                 "{ambiguous}"

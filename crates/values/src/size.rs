@@ -26,6 +26,13 @@ impl FromStr for Size {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let text = text.trim();
+        // `0.6` may be meant as a share, `1.5` as gigabytes, and `1.000` as a thousand.
+        let bytes = text.trim_end_matches(['b', 'B']).trim_end();
+        if bytes.contains('.') && bytes.parse::<f64>().is_ok() {
+            return Err(format!(
+                "`{text}` is not a size: bytes have no fraction; write it like 4096, 64KiB, 1.5MiB or 2GB"
+            ));
+        }
         // `bytesize` would read a bare `K` as 1,000.
         let is_bare_prefix = text.ends_with(['k', 'K', 'm', 'M', 'g', 'G', 't', 'T']);
         match format!("{text}{}", if is_bare_prefix { "iB" } else { "" }).parse() {
@@ -108,6 +115,8 @@ mod tests {
             "-1",
             "1XB",
             "1.x",
+            "0.6",
+            "1.000 B",
             "1,5GiB",
             "64 megs",
             "99999999999999999999",

@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::{duration, timestamp_ms};
+use crate::{duration, for_broker, timestamp_ms};
 
 /// Where a reader begins, or a trim ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum StreamPlace {
     Next,
     /// The message with this offset.
     Offset(u64),
-    /// The first message from this Unix time in milliseconds on. Never 0, which the APIs read as no time.
+    /// The first message from this Unix time in milliseconds on. See [`for_broker`].
     AtMs(u64),
 }
 
@@ -40,7 +40,7 @@ pub fn stream_place(text: &str) -> Result<StreamPlace, String> {
         _ => (duration(text.trim().trim_end_matches(" ago")).map(at_age))
             .or_else(|_| timestamp_ms(text))
             .ok()
-            .map(|at| StreamPlace::AtMs(at.max(1))),
+            .map(|at| StreamPlace::AtMs(for_broker(at))),
     };
     place.ok_or_else(|| {
         "write first, last, next, an offset, an age such as 90m, or a time such as 2026-12-24T18:00:00Z or @1798135200"

@@ -57,8 +57,8 @@ pub(crate) fn filter(
         .map(|name| named("origin_queue", &name, |name| QueueName::in_vhost(vhost, name)));
     Ok(Filter {
         states: states.collect::<Result<_, _>>()?,
-        published_before: at(wanted.published_before_ms, offset),
-        published_from: at(wanted.published_from_ms, offset),
+        published_before: at("published_before_ms", wanted.published_before_ms, offset)?,
+        published_from: at("published_from_ms", wanted.published_from_ms, offset)?,
         group: text(wanted.group),
         dedup_id: text(wanted.dedup_id),
         reason: optional(&wanted.reason, parse_dead_reason)?,

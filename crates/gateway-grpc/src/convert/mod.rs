@@ -146,8 +146,9 @@ pub(crate) fn nonzero(ms: u64) -> Option<Millis> {
 }
 
 /// Zero on the wire means "no time".
-fn at(ms: u64, offset: WallOffset) -> Option<Timestamp> {
-    (ms != 0).then(|| offset.to_cluster(Timestamp(ms)))
+fn at(field: &'static str, ms: u64, offset: WallOffset) -> Result<Option<Timestamp>, BrokerError> {
+    let at = quorate_node::check_time(field, Timestamp(ms))?;
+    Ok((ms != 0).then(|| offset.to_cluster(at)))
 }
 
 /// Zero on the wire means "none".

@@ -19,7 +19,7 @@ pub(crate) fn start(
     Ok(match wire.and_then(|it| it.start) {
         None => None,
         Some(Wire::Offset(offset)) => Some(Start::Offset(offset)),
-        Some(Wire::AtMs(ms)) => Some(Start::At(Timestamp(ms))),
+        Some(Wire::AtMs(ms)) => Some(Start::At(quorate_node::check_time(field, Timestamp(ms))?)),
         Some(Wire::Edge(edge)) => Some(match v1::StreamEdge::try_from(edge) {
             Ok(v1::StreamEdge::First) => Start::First,
             Ok(v1::StreamEdge::Last) => Start::Last,

@@ -12,6 +12,7 @@ use super::Broker;
 use crate::common::config::check_count;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
+use crate::common::times::check_time;
 use crate::groups::{Partition, RaftGroups};
 use crate::requests::{Browse, BrowsedMessage, Page, Redrive, Redriven, Requester, Undone};
 use crate::services::trace::trace_all;
@@ -206,6 +207,9 @@ impl Broker {
         operation: Operation,
     ) -> Answered<Vec<Result<MessageId, Rejection>>> {
         check_count("messages", messages.len())?;
+        if let Operation::Reschedule { deliver_at, .. } = operation {
+            check_time("deliver_at_ms", deliver_at)?;
+        }
         let command = Command::Operate {
             queue,
             messages,

@@ -8,6 +8,7 @@
 //! | [`config`] | settings and limits |
 //! | [`audit`] | a record of applied entries for checkers; off by default |
 //! | [`content`] | the stored format of a message's properties and body |
+//! | `times` | checks the wall times that clients give |
 //! | `position` | the log position of a request |
 //! | [`error`] | errors, their reason codes, and whether a request may be retried or may have been applied |
 //! | `caller` | whom a command is for |
@@ -26,6 +27,7 @@ pub(crate) mod grant;
 pub(crate) mod position;
 pub(crate) mod publication;
 pub(crate) mod task;
+pub(crate) mod times;
 pub mod wait;
 pub(crate) mod warnings;
 pub(crate) mod words;

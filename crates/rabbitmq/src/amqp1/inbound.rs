@@ -390,9 +390,10 @@ pub fn delivery_time(value: &Value) -> Result<Timestamp, String> {
         other => to_field(other).as_ref().and_then(table::as_integer),
     };
     let at = millis.map(|millis| Timestamp(millis.max(0).cast_unsigned()));
-    at.ok_or_else(|| {
+    let at = at.ok_or_else(|| {
         format!("the annotation {DELIVERY_TIME} must be a timestamp, or milliseconds since 1970")
-    })
+    })?;
+    quorate_node::check_time(DELIVERY_TIME, at).map_err(|error| error.to_string())
 }
 
 /// An entry of `x-death` for one of [`DEATHS`], which a consumer has published again.

@@ -73,7 +73,7 @@ pub fn inbound(
         )));
     }
     let headers = &properties.headers()?;
-    let delay = delay(headers);
+    let delay = delay(headers)?;
     let extra_keys = [keys(headers, "CC")?, keys(headers, "BCC")?].concat();
     let content = Content {
         body,
@@ -207,17 +207,26 @@ fn typed_headers(
     typed
 }
 
-/// In milliseconds. The plugin reads numbers and numeric strings, and takes anything else for no delay. A duration with a unit counts here too.
-fn delay(headers: &FieldTable) -> i64 {
-    let of_text = |text: &str| match text.trim().parse::<f64>() {
-        Ok(millis) => Some(millis as i64),
-        Err(_) => {
-            let span = quorate_values::duration(text).ok()?;
-            Some(i64::try_from(span.as_millis()).unwrap_or(i64::MAX))
-        }
+/// In milliseconds. The plugin reads numbers and numeric strings, and takes anything else for no delay. Here, other text that
+/// begins with a digit is meant as a delay, so it must be a duration.
+fn delay(headers: &FieldTable) -> Result<i64> {
+    let Some(value) = field(headers, DELAY) else {
+        return Ok(0);
     };
-    let delay = field(headers, DELAY).and_then(|value| as_integer(value).or_else(|| of_text(&text(value))));
-    delay.unwrap_or(0).max(0)
+    if let Some(millis) = as_integer(value) {
+        return Ok(millis.max(0));
+    }
+    let text = text(value);
+    if let Ok(millis) = text.trim().parse::<f64>() {
+        return Ok((millis as i64).max(0));
+    }
+    match quorate_values::duration(&text) {
+        Ok(span) => Ok(i64::try_from(span.as_millis()).unwrap_or(i64::MAX)),
+        Err(problem) if text.trim().starts_with(|first: char| first.is_ascii_digit()) => {
+            Err(Error::Invalid(format!("invalid {DELAY} '{text:.40}': {problem}")))
+        }
+        Err(_) => Ok(0),
+    }
 }
 
 fn expiration(text: &[u8]) -> Result<Millis> {
@@ -561,6 +570,12 @@ mod tests {
         ] {
             let inbound = published(&[], &[(DELAY, string(text))]).unwrap();
             assert_eq!(inbound.publication.delay, Millis(ms), "{text}");
+        }
+        for ambiguous in ["5M", "1h30", "2027-02-07"] {
+            assert!(
+                published(&[], &[(DELAY, string(ambiguous))]).is_err(),
+                "{ambiguous}"
+            );
         }
     }
 

@@ -42,7 +42,7 @@ impl Rate {
     #[must_use]
     pub fn parse_unbounded(text: &str) -> Option<Option<Self>> {
         // People write `M` for minutes and for months.
-        if text.trim().ends_with("/M") {
+        if text.trim().ends_with('M') {
             return None;
         }
         let text = text.trim().to_lowercase();
@@ -154,6 +154,10 @@ mod tests {
             ".",
             "20s",
             "20/M",
+            "20/1M",
+            "20/ 3 M ",
+            "20 per M",
+            "20perM",
             huge,
         ] {
             assert_eq!(Rate::parse(text), None, "{text}");
