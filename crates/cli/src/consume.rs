@@ -4,13 +4,15 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::FutureExt as _;
 use quorate_client::{CREDIT_MAX, Consumer, Delivery, SettleFuture};
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use crate::exit::{Class, Failure, quoted};
-use crate::interrupts::Interrupts;
+use crate::interrupts::{Interrupts, READER_GRACE};
 use crate::options::{Context, Options};
-use crate::pipe::Pipe;
+use crate::sink::Sink;
 use crate::values::{messages, positive_duration};
 use crate::worker::{self, Outcome};
 use crate::{body, json};
@@ -29,7 +31,7 @@ pub struct ConsumeArgs {
     /// other status nacks it
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
-    /// Maximum number of unsettled messages: 1 to 65,535 [default: 64; with --exec 1]
+    /// Maximum number of unsettled messages: 1 to 65,535 [default: 64; to a file 1,000; with --exec 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=CREDIT_MAX as i64))]
     prefetch: Option<u32>,
     /// Stop after this many messages, and lease no others
@@ -53,21 +55,26 @@ pub struct ConsumeArgs {
 const ACKS_UNDER_WAY: usize = 1_000;
 /// Idle time after which `--until-empty` checks whether the queue is empty.
 const QUIET: Duration = Duration::from_millis(200);
-/// How long the reader of a pipe has to read the current line after an interrupt.
-const READER_GRACE: Duration = Duration::from_secs(1);
+/// The default prefetch for a file. It bounds the messages that share one sync.
+const FILE_PREFETCH: u32 = 1_000;
+/// The messages of one sync end with the one that brings their bodies to this many bytes.
+const SYNC_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Failure> {
     if let Some(command) = &args.exec {
         worker::check_syntax(command).await?;
     }
     let mut interrupts = Interrupts::listen()?;
-    let consumer = open(&args, context).await?;
-    // A command writes to standard output by itself.
-    let pipe = Pipe::of(context.output).filter(|_| args.exec.is_none());
+    let sink = Sink::open(context.output)?;
+    // A command takes the message itself, so any output will do.
+    if args.exec.is_none() || sink.is_file() {
+        sink.prepare_for_acks()?;
+    }
+    let consumer = open(&args, args.prefetch(&sink), context).await?;
     let mut session = Session {
         args,
         context,
-        pipe: pipe.as_ref(),
+        sink: &sink,
         consumer,
         handled: 0,
         acks: VecDeque::new(),
@@ -99,20 +106,20 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
 
 impl ConsumeArgs {
     /// At most `--count`.
-    fn prefetch(&self) -> u32 {
-        let prefetch = self.prefetch.unwrap_or(if self.exec.is_some() { 1 } else { 64 });
+    fn prefetch(&self, sink: &Sink) -> u32 {
+        let prefetch = self.prefetch.unwrap_or(match self.exec {
+            Some(_) => 1,
+            None if sink.is_file() => FILE_PREFETCH,
+            None => 64,
+        });
         let count = self.count.and_then(|count| u32::try_from(count).ok());
         count.map_or(prefetch, |count| prefetch.min(count))
     }
 }
 
-async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure> {
+async fn open(args: &ConsumeArgs, prefetch: u32, context: &Context) -> Result<Consumer, Failure> {
     let name = format!("quorate consume, process {}", std::process::id());
-    let consume = context
-        .client
-        .consume(&args.queue)
-        .prefetch(args.prefetch())
-        .name(name);
+    let consume = context.client.consume(&args.queue).prefetch(prefetch).name(name);
     // No bound: a command or a reader may take any time, and the leases end with this process.
     let mut consume = consume.auto_extend(Duration::MAX);
     if context.output.is_json() || args.exec.is_some() {
@@ -130,8 +137,7 @@ async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure
 struct Session<'a> {
     args: ConsumeArgs,
     context: &'a Context,
-    /// Standard output, if messages are printed and it is a pipe.
-    pipe: Option<&'a Pipe>,
+    sink: &'a Sink,
     consumer: Consumer,
     handled: u64,
     acks: VecDeque<SettleFuture>,
@@ -144,17 +150,16 @@ struct Session<'a> {
 impl Session<'_> {
     /// Handles messages until there is a reason to stop.
     async fn work(&mut self, interrupts: &mut Interrupts) -> Result<(), Failure> {
-        let pipe = self.pipe;
-        while self.args.count.is_none_or(|count| self.handled < count) {
+        let (sink, prints) = (self.sink, self.args.exec.is_none());
+        while self.wants_more() {
             let next = tokio::select! {
                 biased;
                 () = interrupts.next() => return Ok(()),
                 next = self.next() => next?,
-                () = closed(pipe) => return Err(Failure::OutputClosed),
+                () = sink.closed(), if prints => return Err(Failure::OutputClosed),
             };
             let Some(delivery) = next else { return Ok(()) };
             self.handled += 1;
-            self.limit_deliveries().await?;
             let last = match self.args.exec {
                 None => self.print(delivery, interrupts).await?,
                 Some(_) => self.execute(delivery, interrupts).await?,
@@ -166,10 +171,14 @@ impl Session<'_> {
         Ok(())
     }
 
+    fn wants_more(&self) -> bool {
+        self.args.count.is_none_or(|count| self.handled < count)
+    }
+
     /// Each settlement lets the broker deliver one more message. So near the end of `--count`, the prefetch falls before each.
     async fn limit_deliveries(&self) -> Result<(), Failure> {
         let left = self.args.count.map(|count| count - self.handled);
-        let prefetch = u64::from(self.args.prefetch());
+        let prefetch = u64::from(self.args.prefetch(self.sink));
         if let Some(left) = left.filter(|left| *left < prefetch) {
             self.consumer.set_credit(left as u32).await?;
         }
@@ -226,39 +235,21 @@ impl Session<'_> {
         self.obstacle = why;
     }
 
-    /// Prints a message and then acks it, so an unread message is redelivered. Returns true if consuming must stop.
-    async fn print(&mut self, delivery: Delivery, interrupts: &mut Interrupts) -> Result<bool, Failure> {
-        let output = self.context.output;
-        let line = if output.is_json() {
-            format!("{}\n", json::delivery(&delivery)).into_bytes()
-        } else {
-            body::line(delivery.body(), self.pipe.is_none() && output.is_terminal())
-        };
-        let mut last = false;
-        let printed = match self.pipe {
-            None => output.bytes(&line),
-            Some(pipe) => {
-                let send = pipe.send(&line);
-                tokio::pin!(send);
-                tokio::select! {
-                    biased;
-                    sent = &mut send => sent,
-                    () = interrupts.next() => {
-                        last = true;
-                        let Ok(sent) = timeout(READER_GRACE, send).await else {
-                            // The close releases it.
-                            return Ok(true);
-                        };
-                        sent
-                    }
-                }
-            }
-        };
-        if let Err(failure) = printed {
-            return self.give_back(delivery, failure).await;
+    /// Prints a message, and acks it once it is taken. The close releases any other. Returns true if consuming must stop.
+    async fn print(&mut self, first: Delivery, interrupts: &mut Interrupts) -> Result<bool, Failure> {
+        let deliveries = self.batch(first)?;
+        self.limit_deliveries().await?;
+        let lines = deliveries
+            .iter()
+            .map(|delivery| match self.context.output.is_json() {
+                true => format!("{}\n", json::delivery(delivery)).into_bytes(),
+                false => body::line(delivery.body(), self.sink.is_terminal()),
+            });
+        let (lines, mut last) = (Vec::from_iter(lines).concat(), false);
+        if hand_over(self.sink, &lines, interrupts, &mut last).await? {
+            self.acks.extend(deliveries.into_iter().map(Delivery::ack));
         }
-        self.acks.push_back(delivery.ack());
-        if self.acks.len() > ACKS_UNDER_WAY
+        while self.acks.len() > ACKS_UNDER_WAY
             && let Some(ack) = self.acks.pop_front()
         {
             self.stale += tell(ack.await);
@@ -266,8 +257,26 @@ impl Session<'_> {
         Ok(last)
     }
 
+    /// For a file, adds the messages that have already arrived, so that they share a sync.
+    fn batch(&mut self, first: Delivery) -> Result<Vec<Delivery>, Failure> {
+        let mut bytes = first.body().len();
+        let mut deliveries = vec![first];
+        while self.sink.is_file()
+            && self.wants_more()
+            && bytes < SYNC_BYTES_MAX
+            && let Some(Some(next)) = unconstrained(self.consumer.next()).now_or_never()
+        {
+            let delivery = next.map_err(Failure::of_queue(&self.args.queue))?;
+            bytes += delivery.body().len();
+            self.handled += 1;
+            deliveries.push(delivery);
+        }
+        Ok(deliveries)
+    }
+
     /// Runs the command for a message. Returns true if consuming must stop.
     async fn execute(&mut self, delivery: Delivery, interrupts: &mut Interrupts) -> Result<bool, Failure> {
+        self.limit_deliveries().await?;
         let command = self.args.exec.clone().unwrap_or_default();
         let mut last = false;
         let outcome = {
@@ -287,7 +296,11 @@ impl Session<'_> {
             }
         };
         let settling = match outcome {
-            Some(Outcome::Done) => delivery.ack(),
+            // The command's output may be all that is left of the message.
+            Some(Outcome::Done) => match hand_over(self.sink, &[], interrupts, &mut last).await? {
+                true => delivery.ack(),
+                false => return Ok(true),
+            },
             Some(Outcome::NotRun(status)) => {
                 let problem = format!("--exec: the shell cannot find or execute the command ({status})");
                 return self.give_back(delivery, Failure::Usage(problem)).await;
@@ -315,12 +328,26 @@ impl Session<'_> {
     }
 }
 
-/// Resolves when the reader closes the pipe; never if there is no pipe.
-pub(crate) async fn closed(pipe: Option<&Pipe>) {
-    match pipe {
-        Some(pipe) => pipe.closed().await,
-        None => std::future::pending().await,
+/// Writes the bytes, and returns whether all output was taken. After an interrupt, the reader has [`READER_GRACE`] for that.
+async fn hand_over(
+    sink: &Sink,
+    bytes: &[u8],
+    interrupts: &mut Interrupts,
+    is_interrupted: &mut bool,
+) -> Result<bool, Failure> {
+    let taken = async {
+        sink.write(bytes).await?;
+        sink.taken().await.map(|()| true)
+    };
+    tokio::pin!(taken);
+    if !*is_interrupted {
+        tokio::select! {
+            biased;
+            taken = &mut taken => return taken,
+            () = interrupts.next() => *is_interrupted = true,
+        }
     }
+    timeout(READER_GRACE, taken).await.unwrap_or(Ok(false))
 }
 
 /// Reports a failed settlement. Returns the number of failures, 0 or 1.

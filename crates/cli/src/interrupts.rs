@@ -1,8 +1,13 @@
 //! Listens for Ctrl-C and SIGTERM, so that a command can shut down cleanly.
 
+use std::time::Duration;
+
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 
 use crate::exit::Failure;
+
+/// How long the reader of standard output has to take the current message after an interrupt.
+pub(crate) const READER_GRACE: Duration = Duration::from_secs(1);
 
 /// Ctrl-C and SIGTERM.
 pub(crate) struct Interrupts {

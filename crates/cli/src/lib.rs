@@ -30,7 +30,7 @@
 //! | `queue_settings`, `message_options`, `filter` | options that several commands share |
 //! | `worker` | runs the `--exec` command for a message |
 //! | `exit`, `hint`, `interrupts` | exit codes, advice and signal handling |
-//! | `input`, `output`, `pipe`, `table`, `body`, `message_text` | output and formatting |
+//! | `input`, `output`, `sink`, `table`, `body`, `message_text` | output and formatting |
 //! | `values`, `timestamp` | parsing and formatting of sizes, durations, timestamps and pairs |
 
 #![deny(clippy::print_stderr)]
@@ -64,8 +64,6 @@ mod message_text;
 mod migrate;
 mod options;
 mod permission;
-#[cfg_attr(not(unix), path = "pipe_unsupported.rs")]
-mod pipe;
 mod placement;
 mod policy;
 mod publish;
@@ -78,6 +76,8 @@ mod reconcile;
 mod redrive;
 mod replay;
 mod settle;
+#[cfg_attr(not(unix), path = "sink_unsupported.rs")]
+mod sink;
 mod status;
 mod stream;
 mod table;
@@ -478,7 +478,7 @@ mod tests {
             "message delete jobs",
             "message move jobs 17-0",
             "message reschedule jobs 17-0",
-            "message reschedule jobs 17-0 --delay 5s --deliver-at 5",
+            "message reschedule jobs 17-0 --delay 5s --deliver-at 1796083200",
             "redrive",
             "redrive jobs --rate fast",
             "redrive jobs --max 0",

@@ -1,6 +1,6 @@
 //! Writes text or JSON to standard output. A closed pipe ends the command without an error.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, Write as _};
 
 use serde::Serialize;
 use serde_json::json;
@@ -24,12 +24,7 @@ impl Output {
         self.json
     }
 
-    /// Whether standard output is a terminal.
-    pub(crate) fn is_terminal(self) -> bool {
-        io::stdout().is_terminal()
-    }
-
-    /// Whether standard output is a pipe that its reader has closed.
+    /// Whether standard output is a pipe or a socket that its reader has closed.
     pub(crate) fn is_closed(self) -> bool {
         #[cfg(unix)]
         {
@@ -114,7 +109,7 @@ pub(crate) fn write_error(text: &str) {
 
 pub(crate) fn written(result: io::Result<()>) -> Result<(), Failure> {
     result.map_err(|source| match source.kind() {
-        io::ErrorKind::BrokenPipe => Failure::OutputClosed,
+        io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => Failure::OutputClosed,
         _ => Failure::Io {
             action: "write to standard output".to_owned(),
             source,

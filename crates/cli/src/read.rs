@@ -1,18 +1,20 @@
 //! `quorate read`
 
+use std::collections::VecDeque;
+
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::FutureExt as _;
 use quorate_client::{Error, StreamItem, StreamReader, StreamStart};
 use quorate_values::{StreamPlace, stream_place};
 use serde_json::json;
+use tokio::time::timeout;
 
-use crate::consume::closed;
 use crate::exit::{Failure, Subject};
-use crate::interrupts::Interrupts;
+use crate::interrupts::{Interrupts, READER_GRACE};
 use crate::options::{Context, Options};
 use crate::output::Output;
-use crate::pipe::Pipe;
+use crate::sink::Sink;
 use crate::{body, json};
 
 /// Arguments of `read`.
@@ -29,7 +31,7 @@ pub struct ReadArgs {
     /// Where to begin: first, last, next (which implies --follow), an offset, an age such as 1h, or a time
     #[arg(long, value_name = "START", default_value = "first", value_parser = start)]
     from: StreamStart,
-    /// Continue after the last message that was printed under this name; --from then applies only to the first start
+    /// Continue after the last message that was printed and read under this name; --from then applies only to the first start
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     reader: Option<String>,
     /// Wait for more messages at the end of the stream, instead of exiting
@@ -48,27 +50,40 @@ pub struct ReadArgs {
 
 /// Messages that have arrived together are written in parts of about this many bytes.
 const WRITE_BYTES: usize = 32 << 10;
+/// The same for a named reader that writes to a file, where each part takes a sync.
+const SYNC_BYTES: usize = 4 << 20;
+/// 1 January 1970, as in `date +%Y%m%d`.
+const DATE_OF_DIGITS_MIN: u64 = 19_700_101;
 
 struct Printer<'a> {
     queue: &'a str,
     follows: bool,
     output: Output,
-    /// Standard output, if it is a pipe.
-    pipe: Option<&'a Pipe>,
+    sink: &'a Sink,
+    is_named: bool,
     reader: StreamReader,
     /// The messages that are still to be printed.
     left: u64,
     unwritten: Vec<u8>,
     /// They are written when they have this many bytes.
     write_bytes: usize,
-    /// The offset after the lines that have been written.
-    written_to: u64,
+    /// The offset after the lines that are known to be read.
+    read_to: u64,
+    /// For each later write, its end among the bytes of the sink, and the offset after its lines.
+    unread: VecDeque<(u64, u64)>,
+    /// Of a named reader's last written message, until that is taken.
+    unacked: Option<u64>,
     /// Of the last message among the unwritten lines.
     last_offset: Option<u64>,
 }
 
 pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure> {
     let (output, follows) = (context.output, args.follow || args.from == StreamStart::Next);
+    let (sink, is_named) = (Sink::open(output)?, args.reader.is_some());
+    if is_named {
+        sink.prepare_for_acks()?;
+    }
+    check_offset(&args, context).await?;
     let name = format!("quorate read, process {}", std::process::id());
     let mut read = (context.client.read_stream(&args.queue).from(args.from))
         .filter(args.filter)
@@ -90,21 +105,23 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     if let Some(name) = args.reader.as_ref().filter(|_| reader.is_waiting()) {
         note!("quorate: another reader {name:?} is active; waiting until it ends");
     }
-    let (mut interrupts, pipe) = (Interrupts::listen()?, Pipe::of(output));
+    let mut interrupts = Interrupts::listen()?;
     let mut printer = Printer {
         queue: &args.queue,
         follows,
         output,
-        pipe: pipe.as_ref(),
-        written_to: reader.offset(),
+        sink: &sink,
+        is_named,
+        read_to: reader.offset(),
+        unread: VecDeque::new(),
+        unacked: None,
         reader,
         left: args.count.unwrap_or(u64::MAX),
         unwritten: Vec::new(),
-        // The program behind a pipe may take all that is in it, and use only the first lines.
-        write_bytes: if args.reader.is_some() && pipe.is_some() {
-            1
-        } else {
-            WRITE_BYTES
+        write_bytes: match is_named {
+            true if sink.has_reader() => 1,
+            true if sink.is_file() => SYNC_BYTES,
+            _ => WRITE_BYTES,
         },
         last_offset: None,
     };
@@ -112,8 +129,10 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
         biased;
         () = interrupts.next() => (Ok(()), true),
         printed = printer.print() => (printed, false),
-        () = closed(pipe.as_ref()) => (Err(Failure::OutputClosed), false),
+        () = sink.closed() => (Err(Failure::OutputClosed), false),
     };
+    // Discarded: a message that is not taken stays unacked, and the next reader gets it.
+    let _ = timeout(READER_GRACE, printer.ack_when_taken()).await;
     let has_lost_nodes = matches!(
         result,
         Err(Failure::Client {
@@ -134,15 +153,34 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     if (is_interrupted || has_lost_nodes) && args.reader.is_none() && !output.is_json() {
         note!(
             "quorate: to continue, repeat the command with --from {}",
-            printer.written_to
+            printer.advance_read()
         );
     }
     result
 }
 
+/// A reader waits for an offset beyond the end. One that may be meant as a date or a Unix time is refused instead.
+async fn check_offset(args: &ReadArgs, context: &Context) -> Result<(), Failure> {
+    let StreamStart::Offset(offset @ DATE_OF_DIGITS_MIN..) = args.from else {
+        return Ok(());
+    };
+    let info = context.client.stream_info(&args.queue).await;
+    match info
+        .map_err(Failure::of(Subject::Stream(args.queue.clone())))?
+        .next_offset
+    {
+        Some(next) if offset > next => Err(Failure::Usage(format!(
+            "--from {offset} is an offset beyond the end of stream {}, whose next offset is {next}; write a time like \
+             2026-12-24T18:00:00Z or @1798135200",
+            args.queue
+        ))),
+        _ => Ok(()),
+    }
+}
+
 impl Printer<'_> {
     async fn print(&mut self) -> Result<(), Failure> {
-        let (is_json, is_terminal) = (self.output.is_json(), self.output.is_terminal());
+        let (is_json, is_terminal) = (self.output.is_json(), self.sink.is_terminal());
         while self.left > 0 {
             let before = self.reader.offset();
             let has_room = self.unwritten.len() < self.write_bytes;
@@ -192,19 +230,38 @@ impl Printer<'_> {
 
     /// Writes the lines of the messages before `offset`.
     async fn write(&mut self, offset: u64) -> Result<(), Failure> {
-        match self.pipe {
-            _ if self.unwritten.is_empty() => {}
-            Some(pipe) => pipe.send(&self.unwritten).await?,
-            None => self.output.bytes(&self.unwritten)?,
-        }
+        self.sink.write(&self.unwritten).await?;
         self.unwritten.clear();
-        self.written_to = offset;
-        if let Some(offset) = self.last_offset.take() {
-            self.reader.ack(offset);
+        if self.is_named {
+            self.unacked = self.last_offset.take();
+            self.ack_when_taken().await?;
+        } else {
+            self.unread.push_back((self.sink.written_bytes(), offset));
+            self.advance_read();
         }
         // A reader that never waits would keep an interrupt from being seen.
         tokio::task::yield_now().await;
         Ok(())
+    }
+
+    /// It may be called again after it was dropped.
+    async fn ack_when_taken(&mut self) -> Result<(), Failure> {
+        if let Some(offset) = self.unacked {
+            let taken = self.sink.taken().await;
+            self.unacked = None;
+            taken?;
+            self.reader.ack(offset);
+        }
+        Ok(())
+    }
+
+    /// Returns the offset of the first line that may be unread.
+    fn advance_read(&mut self) -> u64 {
+        let read_bytes = self.sink.read_bytes();
+        while let Some((_, offset)) = self.unread.pop_front_if(|(end, _)| *end <= read_bytes) {
+            self.read_to = offset;
+        }
+        self.read_to
     }
 }
 

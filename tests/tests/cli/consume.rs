@@ -1,9 +1,14 @@
 //! `consume` keeps its leases alive, acks only messages that its reader has read, and uses no attempt on exit.
 
+use std::fs::File;
 use std::io::Read as _;
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
+use quorate_disk_shim::{Fault, FaultyDisk};
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 
@@ -131,7 +136,7 @@ async fn no_ordinary_end_uses_an_attempt() -> Result<()> {
     assert_eq!(unrunnable.status.code(), Some(USAGE));
     assert_left(&cluster, 2, 18).await?;
 
-    let full = std::fs::File::options().write(true).open("/dev/full")?;
+    let full = File::options().write(true).open("/dev/full")?;
     assert!(!consume(&cluster, &[])?.stdout(full).output()?.status.success());
     assert_left(&cluster, 2, 18).await?;
 
@@ -144,19 +149,102 @@ async fn no_ordinary_end_uses_an_attempt() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_parent_may_wait_for_the_exit_before_it_reads() -> Result<()> {
-    let cluster = with_jobs("60s", "--count 20").await?;
-    let mut consumer = consume(&cluster, &["--count", "20"])?.spawn()?;
-    assert_eq!(exit_code(&cluster, &mut consumer).await?, Some(DONE));
+async fn a_slow_reader_of_a_pipe_or_a_socket_loses_no_message_and_no_attempt() -> Result<()> {
+    let cluster = with_jobs("1s", "--count 20 --size 16").await?;
+    let mut consumers = Vec::new();
+    for (mut reader, writer) in channels()? {
+        let consumer = consume(&cluster, &["--prefetch", "4"])?.stdout(writer).spawn()?;
+        reader.read_exact(&mut [0; 16 + 1])?;
+        consumers.push((consumer, reader));
+    }
+    let ends = || many(&cluster, "browse jobs --state leased").ok()?.last()?["lease"]["until_ms"].as_u64();
+    let first = cluster.wait_until("a lease", async || ends()).await?;
+    let extended = async || (ends()? > first + 2_000).then_some(());
+    cluster.wait_until("two leases to pass", extended).await?;
+    for (mut consumer, reader) in consumers {
+        drop(reader);
+        assert_eq!(exit_code(&cluster, &mut consumer).await?, Some(DONE));
+    }
+    assert_left(&cluster, 3, 17).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_reader_stores_no_offset_for_an_unread_line() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare events --type stream")?;
+    shown(&cluster, "publish events --count 5")?;
+    for (taken, (mut reader, writer)) in (1..).zip(channels()?) {
+        let mut command = Command::new(program::path()?)
+            .args(["read", "events", "--reader", "billing"])
+            .env("QUORATE_ENDPOINT", cluster.endpoint(0))
+            .stdout(writer)
+            .spawn()?;
+        reader.read_exact(&mut [0; "message 1\nm".len()])?;
+        drop(reader);
+        assert_eq!(exit_code(&cluster, &mut command).await?, Some(DONE));
+        assert_eq!(
+            one(&cluster, "reader list events")?["readers"][0]["offset"],
+            taken
+        );
+    }
+    Ok(())
+}
+
+/// Both ends of a pipe, a Unix socket and a TCP connection.
+fn channels() -> Result<[(File, OwnedFd); 3]> {
+    let (pipe, unix) = (std::io::pipe()?, UnixStream::pair()?);
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let tcp = TcpStream::connect(listener.local_addr()?)?;
+    let ends: [(OwnedFd, OwnedFd); 3] = [
+        (pipe.0.into(), pipe.1.into()),
+        (unix.0.into(), unix.1.into()),
+        (listener.accept()?.0.into(), tcp.into()),
+    ];
+    Ok(ends.map(|(reader, writer)| (reader.into(), writer)))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_acked_before_its_file_is_synced() -> Result<()> {
+    let cluster = with_jobs("60s", "--count 200").await?;
+    one(&cluster, "queue declare events --type stream")?;
+    shown(&cluster, "publish events --count 5")?;
+    let folder = tempfile::tempdir()?;
+    let data = folder.path().join("data");
+    let disk = FaultyDisk::create(&data, folder.path().join("journal"))?;
+    let succeeds = |line: &str| {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &format!(r#"exec "$0" {line} > "$1""#)])
+            .args([program::path()?, data.join("output")])
+            .env("QUORATE_ENDPOINT", cluster.endpoint(0));
+        disk.preload(&mut shell)?;
+        anyhow::Ok(shell.output()?.status.success())
+    };
+    let lines = [
+        "consume jobs --count 1 --exec cat",
+        "consume jobs --count 199",
+        "read events --reader billing",
+    ];
+
+    disk.control()?.set_sync_error(Fault::Always)?;
+    for line in lines {
+        assert!(!succeeds(line)?, "{line}");
+    }
+    assert_left(&cluster, 0, 200).await?;
     assert_eq!(
-        consumer
-            .wait_with_output()?
-            .stdout
-            .split(|byte| *byte == b'\n')
-            .count(),
-        21
+        shown(&cluster, "read events --reader billing --count 1")?,
+        "message 1\n"
     );
-    assert_left(&cluster, 20, 0).await
+
+    disk.control()?.heal()?;
+    for line in lines {
+        let before = disk.control()?.counters()?.syncs;
+        assert!(succeeds(line)?, "{line}");
+        // One is of the directory.
+        let syncs = disk.control()?.counters()?.syncs - before;
+        assert!((2..50).contains(&syncs), "{line}: {syncs}");
+    }
+    assert_left(&cluster, 200, 0).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

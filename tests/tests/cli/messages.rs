@@ -1,10 +1,12 @@
 //! Operator commands: effective queue settings, browse, operate, schedule, transact and trace.
 
 use anyhow::{Result, ensure};
+use quorate_client::{Message, MessageFilter, Schedule, Selector, StreamStart};
 use quorate_test_cluster::Cluster;
+use quorate_tests::program;
 use serde_json::{Value, json};
 
-use super::{has_fields, ids, many, one, publish, refused, shown, text};
+use super::{USAGE, has_fields, ids, many, one, publish, refused, shown, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_is_looked_at_and_stopped() -> Result<()> {
@@ -255,4 +257,46 @@ fn changes<'a>(trace: &'a Value, message_id: &str) -> Vec<&'a str> {
     let events = trace["events"].as_array().into_iter().flatten();
     let of_message = events.filter(|event| event["message_id"] == message_id);
     of_message.filter_map(|event| event["change"].as_str()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_in_seconds_is_refused_wherever_milliseconds_are_meant() -> Result<()> {
+    const SECONDS: u64 = 1_900_000_000;
+    let cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    one(&cluster, "queue declare events --type stream")?;
+    one(&cluster, "queue declare jobs")?;
+    let (selectors, schedule) = (vec![Selector::dedup_id("a")], Schedule::AtMs(SECONDS));
+    let filter = MessageFilter::new().published_from_ms(SECONDS);
+    for error in [
+        client
+            .publish("jobs", Message::from("a").deliver_at_ms(SECONDS))
+            .await
+            .err(),
+        client
+            .reschedule_messages("jobs", selectors, schedule)
+            .await
+            .err(),
+        client
+            .replay("events")
+            .to("jobs")
+            .filter(filter)
+            .send()
+            .await
+            .err(),
+        client
+            .trim_stream("events", StreamStart::AtMs(SECONDS))
+            .await
+            .err(),
+    ] {
+        ensure!(
+            format!("{error:?}").contains("such as 1900000000000"),
+            "{error:?}"
+        );
+    }
+    program::run(&cluster, &["read", "events", "--from", "20270207"])?.exits(USAGE)?;
+    // Early times that are not ambiguous still work.
+    one(&cluster, "publish jobs a --deliver-at 1971-01-01T00:00:00Z")?;
+    ensure!(many(&cluster, "browse jobs --newer-than 55years")?.len() == 1);
+    Ok(())
 }
