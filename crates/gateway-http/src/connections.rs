@@ -18,7 +18,7 @@ use quorate_node::connection::{LoggedIn, Logins};
 use quorate_node::listener::{Listener, Opening, Task};
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
 use quorate_node::panics::Scope;
-use quorate_node::socket::{Buffered, ChargedBody, Control, LOGIN_WITHIN, Socket};
+use quorate_node::socket::{Buffered, ChargedBody, Control, LOGIN_WITHIN, Receipt, ReceiptBody, Socket};
 use quorate_node::{Broker, BrokerError};
 use tower::ServiceExt as _;
 
@@ -196,14 +196,14 @@ async fn serve_socket(broker: Broker, socket: Socket, router: Router, guard: Arc
 async fn respond(
     served: Arc<Served>,
     mut request: Request<Incoming>,
-) -> Result<axum::response::Response<ChargedBody<Body>>, Infallible> {
+) -> Result<axum::response::Response<ReceiptBody<ChargedBody<Body>>>, Infallible> {
     // The head is parsed, and whoever reads the body charges it.
     served.socket.note_request();
     served.socket.consume_input();
     let account = served.socket.account().clone();
     account.wait_for_space(Use::Output, ALLOWANCE_BYTES / 2).await;
     let logins = served.logins.of_request(request.headers()).clone();
-    let response = match served.guard.admit(&request, &logins) {
+    let mut response = match served.guard.admit(&request, &logins) {
         Ok((unknown_host, headers)) => {
             let memory = RequestMemory::default();
             request.extensions_mut().insert(Arc::new(Client {
@@ -216,5 +216,6 @@ async fn respond(
         }
         Err(response) => *response,
     };
-    Ok(response.map(|body| ChargedBody::new(body, account, None)))
+    let receipt = response.extensions_mut().remove::<Receipt>();
+    Ok(response.map(|body| ReceiptBody::new(ChargedBody::new(body, account, None), receipt)))
 }

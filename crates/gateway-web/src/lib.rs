@@ -69,6 +69,7 @@ struct Web {
     nodes: Vec<String>,
     checks_tags: bool,
     clients: caller::Clients,
+    settling: management::Settling,
     is_stopping: watch::Sender<bool>,
 }
 
@@ -80,6 +81,7 @@ pub fn serve(listener: Listener, config: Config, broker: Broker, shutdown: Task)
         nodes: config.sites.nodes().to_vec(),
         checks_tags: config.checks_tags,
         clients: caller::Clients::default(),
+        settling: management::Settling::default(),
         is_stopping: watch::Sender::new(false),
     });
     let router = api::router(&web)

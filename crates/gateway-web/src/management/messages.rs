@@ -36,6 +36,8 @@ struct Get {
     is_base64: bool,
     payload_bytes_max: usize,
     verdict: Verdict,
+    /// The verdict leaves the messages in their queue.
+    requeues: bool,
 }
 
 pub(super) async fn publish(call: &Call) -> Answer {
@@ -123,7 +125,9 @@ pub(super) async fn get(call: &Call) -> Answer {
         let size = call.integer(name)?.map(usize::try_from).transpose();
         size.map_err(|_| Problem::invalid(format_args!("{name} must not be negative")))
     };
+    let ack_mode = call.required_text("ackmode")?;
     let get = Get {
+        requeues: ack_mode.ends_with("requeue_true"),
         count: size("count")?.ok_or_else(|| missing("count"))?.min(GET_COUNT_MAX),
         payload_bytes_max: size("truncate")?.unwrap_or(usize::MAX),
         is_base64: match call.required_text("encoding")? {
@@ -131,7 +135,7 @@ pub(super) async fn get(call: &Call) -> Answer {
             "base64" => true,
             _ => return Err(Problem::invalid("encoding must be auto or base64")),
         },
-        verdict: match call.required_text("ackmode")? {
+        verdict: match ack_mode {
             "ack_requeue_false" => Verdict::Ack,
             "ack_requeue_true" => Requeue::Recover.verdict(&queue.settings),
             "reject_requeue_true" => Requeue::Reject.verdict(&queue.settings),
@@ -147,21 +151,32 @@ pub(super) async fn get(call: &Call) -> Answer {
         queue: queue.name,
     };
     let mut connection = connect(call, &vhost).await?;
-    let taken = async {
-        let taken = get.take(call, &mut connection).await;
-        connection.close().await;
-        taken
+    let answer = async {
+        match get.take(call, &mut connection).await {
+            Ok((text, settlements)) if !get.requeues && !settlements.is_empty() => {
+                let (visitor, mut response) = (&call.visitor, json_text(text)?);
+                let receipt =
+                    (visitor.web.settling).after_response(&visitor.peer.socket, connection, settlements);
+                response.extensions_mut().insert(receipt);
+                Ok(response)
+            }
+            taken => {
+                if let Ok((_, requeues)) = &taken {
+                    connection.settle(requeues);
+                }
+                connection.close().await;
+                json_text(taken?.0)
+            }
+        }
     };
-    json_text(
-        timeout(GET_WITHIN + CALL_WITHIN, taken)
-            .await
-            .map_err(|_| no_answer())??,
-    )
+    timeout(GET_WITHIN + CALL_WITHIN, answer)
+        .await
+        .map_err(|_| no_answer())?
 }
 
 impl Get {
-    /// Settles only after the last message, so that a requeued one is not taken twice.
-    async fn take(&self, call: &Call, connection: &mut Connection) -> Result<String> {
+    /// Returns the body of the response, and the settlements of its messages.
+    async fn take(&self, call: &Call, connection: &mut Connection) -> Result<(String, Vec<Settlement>)> {
         let (mut messages, mut settlements, start) = (Vec::new(), Vec::new(), Instant::now());
         let mut memory = call.broker.account().charge(Use::Work, 0);
         while messages.len() < self.count
@@ -193,9 +208,7 @@ impl Get {
                 verdict: self.verdict.clone(),
             });
         }
-        connection.counter().acks(&settlements);
-        connection.settle(&settlements);
-        Ok(format!("[{}]", messages.join(",")))
+        Ok((format!("[{}]", messages.join(",")), settlements))
     }
 
     fn json(&self, message: &Outbound) -> Result<Value> {

@@ -9,6 +9,7 @@
 //! | `call` | a request: its caller, path parameters and fields |
 //! | `answer` | responses, and RabbitMQ's status codes and error bodies |
 //! | `listing` | `columns`, sorting, filtering and paging |
+//! | `settling` | settles a get once its response is sent |
 //! | `stats` | message counts and rates |
 //! | `tags` | RabbitMQ's rules on tags, for its image |
 //! | the others | the resources of their names |
@@ -32,6 +33,7 @@ mod permissions;
 mod policies;
 mod queues;
 mod routes;
+mod settling;
 mod stats;
 pub(crate) mod tags;
 mod users;
@@ -47,6 +49,7 @@ use axum::routing::any;
 use quorate_rabbitmq::RABBITMQ_VERSION;
 
 use self::call::Call;
+pub(crate) use self::settling::Settling;
 use crate::caller::Visitor;
 use crate::{Web, first_step};
 
@@ -73,6 +76,7 @@ async fn serve(visitor: Visitor, request: Request) -> Response {
         Ok(broker) => broker,
         Err(problem) => return error(problem),
     };
+    visitor.web.settling.wait(&visitor.peer.socket).await;
     let handler: first_step::Handler<'_> = Box::new(|request| {
         Box::pin(async move {
             let answered = async {

@@ -64,6 +64,43 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_get_removes_its_messages_only_if_its_response_is_sent() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    client.declare_queue("q").send().await?;
+    // More than a client's kernel takes unread.
+    client.publish("q", vec![b'x'; 1 << 20]).await?;
+    let request = "POST /api/queues/%2F/q/get";
+    let body = r#"{"count":1,"ackmode":"ack_requeue_false","encoding":"auto"}"#;
+    let reaches = async |ready, acked| {
+        let has_counts = async || {
+            let counts = client.describe_queue("q").await.ok()?.counts;
+            ((counts.ready, counts.acked) == (ready, acked)).then_some(())
+        };
+        nodes
+            .cluster()
+            .wait_until("the end of the lease", has_counts)
+            .await
+    };
+    for version in ["1.0", "1.1"] {
+        let mut socket = nodes.connect(0, "web").await?;
+        let head = format!(
+            "{request} HTTP/{version}\r\nHost: localhost\r\nContent-Length: {}",
+            body.len()
+        );
+        socket.send(format!("{head}\r\n\r\n{body}")).await?;
+        assert!(socket.line().await?.ends_with("200 OK"));
+        drop(socket);
+        reaches(1, 0).await?;
+    }
+    assert_eq!(
+        nodes.http(0, request, body).await?.json[0]["payload_bytes"],
+        1 << 20
+    );
+    reaches(0, 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_is_quorum_critical_once_another_is_down_and_never_alone() -> Result<()> {
     let answers = async |nodes: &Nodes, expected: u16| {
         let check = async || {

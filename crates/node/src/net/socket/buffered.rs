@@ -8,6 +8,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 
 use super::spill::Spill;
+use super::unsent::Written;
 use super::{Control, Socket};
 use crate::net::memory::{ALLOWANCE_BYTES, Account, Charge, Decoding, Use};
 
@@ -20,9 +21,6 @@ const OUTPUT_BYTES_FREE: usize = ALLOWANCE_BYTES / 2;
 const OUTPUT_BYTES_MAX: usize = 32 << 20;
 /// Bytes of the read buffer of an idle and of a busy connection.
 const READ_BYTES: (usize, usize) = (4 * 1024, 64 * 1024);
-/// TLS holds back up to this many bytes until it is flushed, and a client can decrypt only whole records.
-const TLS_BUFFER_BYTES: usize = 64 * 1024;
-const TLS_RECORD_BYTES: usize = 16 * 1024;
 /// How long a close waits for a client to read its last responses.
 pub const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
@@ -120,29 +118,14 @@ impl Buffered {
 
     /// The number of bytes that the socket will have written at the end of the current output.
     pub(super) fn output_end(&self) -> usize {
-        self.written_bytes() + self.output_bytes() - self.written
+        self.written().bytes() + self.output_bytes() - self.written
     }
 
-    pub(super) fn written_bytes(&self) -> usize {
-        self.control.written.load(Relaxed)
-    }
-
-    /// Whether the output up to this [end](Self::output_end) has certainly left this machine, and `margin_bytes` more unless
-    /// nothing is unsent.
-    pub(super) fn has_sent(&self, end: usize, margin_bytes: usize) -> bool {
-        let Some(later_bytes) = self.written_bytes().checked_sub(end) else {
-            return false;
-        };
-        let Some(tcp) = &self.control.tcp else {
-            return true;
-        };
-        let (held_back, margin_bytes) = match tcp.is_tls {
-            true if self.needs_flush => (TLS_BUFFER_BYTES, margin_bytes.max(TLS_RECORD_BYTES)),
-            true => (0, margin_bytes.max(TLS_RECORD_BYTES)),
-            false => (0, margin_bytes),
-        };
-        let in_kernel = later_bytes.checked_sub(held_back);
-        in_kernel.is_some_and(|bytes| tcp.has_sent_all_but(bytes.saturating_sub(margin_bytes)))
+    pub(super) fn written(&self) -> Written<'_> {
+        Written {
+            control: &self.control,
+            needs_flush: self.needs_flush,
+        }
     }
 
     /// Whether the client has closed or reset its socket.

@@ -13,6 +13,7 @@
 //! | --- | --- |
 //! | `buffered` | a socket with buffers, for a gateway that parses bytes |
 //! | `body` | counts the unread part of an HTTP response |
+//! | `receipt` | tells a handler whether its HTTP response has left this machine |
 //! | `spill` | unread output in a file |
 //! | `supervisor` | the task that closes sockets |
 //! | `tcp` | keepalive, hang-ups and unanswered retransmissions |
@@ -20,6 +21,7 @@
 
 mod body;
 mod buffered;
+mod receipt;
 mod spill;
 mod supervisor;
 mod tcp;
@@ -40,11 +42,13 @@ use parking_lot::Mutex;
 use quorate_core::ids::{SessionId, UserName};
 use quorate_raft::transport::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
 pub use self::body::ChargedBody;
 pub use self::buffered::{Buffered, CLOSE_WITHIN, Step};
+use self::receipt::Receipts;
+pub use self::receipt::{BodyPart, Receipt, ReceiptBody};
 pub use self::supervisor::Sockets;
 pub(crate) use self::tcp::{Tcp, TcpProbe};
 pub use self::unsent::{Progress, SEND_WITHIN, Unsent};
@@ -90,6 +94,8 @@ pub struct SocketInfo {
 pub struct Socket {
     io: Connection,
     control: Arc<Control>,
+    /// None unless a response waits for the kernel.
+    receipts: Option<Box<Receipts>>,
     _counted: Counted,
 }
 
@@ -120,6 +126,8 @@ pub struct Control {
     /// Bytes so far.
     read: AtomicUsize,
     written: AtomicUsize,
+    /// Of the responses that the HTTP library has read since the last flush.
+    unflushed_receipts: Mutex<Vec<mpsc::Sender<()>>>,
     /// Why the node has closed it.
     closed: OnceLock<BrokerError>,
     /// Whether nothing more may be written.
@@ -167,6 +175,7 @@ impl Sockets {
             silence_max: OnceLock::new(),
             read: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
+            unflushed_receipts: Mutex::default(),
             closed: OnceLock::new(),
             is_aborted: AtomicBool::new(false),
             has_given_password: AtomicBool::new(false),
@@ -179,6 +188,7 @@ impl Sockets {
         Socket {
             io,
             control,
+            receipts: None,
             _counted: self.growth.count(Kind::Connections),
         }
     }
@@ -225,6 +235,15 @@ impl Socket {
     fn count_written(&self, bytes: usize) -> usize {
         self.control.written.fetch_add(bytes, Relaxed);
         bytes
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if let Some(receipts) = &mut self.receipts {
+            receipts.confirm(&self.control);
+        }
+        self.control.unflushed_receipts.lock().clear();
     }
 }
 
@@ -420,10 +439,16 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll_output(context, AsyncWrite::poll_flush)
+        ready!(self.poll_output(context, AsyncWrite::poll_flush))?;
+        let socket = &mut *self;
+        Receipts::poll_sent(&mut socket.receipts, &socket.control, context).map(Ok)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // After a shutdown, the kernel does not tell what it has sent.
+        if self.receipts.is_some() {
+            ready!(self.as_mut().poll_flush(context))?;
+        }
         self.poll_output(context, AsyncWrite::poll_shutdown)
     }
 }

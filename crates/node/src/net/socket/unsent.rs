@@ -4,11 +4,12 @@
 //! sends anything after the close, because that resets the connection.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Buffered;
+use super::{Buffered, Control};
 
 /// How long a connection that the node closes waits for its [`Unsent`] output.
 pub const SEND_WITHIN: Duration = Duration::from_secs(1);
@@ -17,6 +18,10 @@ const CHECK_PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::f
 
 /// A client library drops its last read if that also finds the end of the connection. One of pika's has up to 100 KiB.
 const LAST_READ_BYTES: usize = 128 * 1024;
+
+/// TLS holds back up to this many bytes until it is flushed, and a client can decrypt only whole records.
+const TLS_BUFFER_BYTES: usize = 64 * 1024;
+const TLS_RECORD_BYTES: usize = 16 * 1024;
 
 /// How far output has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +43,14 @@ pub struct Unsent<T> {
     check_pause: Duration,
 }
 
+/// The output that a socket has taken.
+#[derive(Clone, Copy)]
+pub(super) struct Written<'a> {
+    pub(super) control: &'a Control,
+    /// TLS may hold back some of it.
+    pub(super) needs_flush: bool,
+}
+
 impl<T> Default for Unsent<T> {
     fn default() -> Self {
         Self {
@@ -57,6 +70,11 @@ impl<T> Unsent<T> {
         } else {
             socket.output_end()
         };
+        self.push_at(end, item);
+    }
+
+    /// Adds an item that waits for the socket's first `end` bytes.
+    pub(super) fn push_at(&mut self, end: usize, item: T) {
         self.items.push_back((end, item));
     }
 
@@ -68,15 +86,21 @@ impl<T> Unsent<T> {
 
     /// Removes the items whose output has come so far. Call it after each step of the socket, and after [`wait`](Self::wait).
     pub fn take(&mut self, socket: &Buffered, progress: Progress) -> impl Iterator<Item = T> + use<'_, T> {
-        let written = self
-            .items
-            .partition_point(|(end, _)| *end <= socket.written_bytes());
+        self.take_written(socket.written(), progress)
+    }
+
+    pub(super) fn take_written(
+        &mut self,
+        output: Written<'_>,
+        progress: Progress,
+    ) -> impl Iterator<Item = T> + use<'_, T> {
+        let written = self.items.partition_point(|(end, _)| *end <= output.bytes());
         let margin_bytes = if progress == Progress::Safe {
             LAST_READ_BYTES
         } else {
             0
         };
-        let is_sent = |(end, _): &(usize, T)| socket.has_sent(*end, margin_bytes);
+        let is_sent = |(end, _): &(usize, T)| output.has_sent(*end, margin_bytes);
         // Each check takes system calls, so the two usual cases come first.
         let sent = match written {
             0 => 0,
@@ -105,11 +129,38 @@ impl<T> Unsent<T> {
     }
 
     /// Waits until it is time to ask the kernel again. Cancel-safe.
-    pub async fn wait(&self) {
-        match self.check_at {
-            Some(at) => tokio::time::sleep_until(at).await,
-            None => std::future::pending().await,
-        }
+    pub fn wait(&self) -> impl Future<Output = ()> + use<T> {
+        sleep_until(self.check_at)
+    }
+}
+
+async fn sleep_until(time: Option<Instant>) {
+    match time {
+        Some(time) => tokio::time::sleep_until(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Written<'_> {
+    pub(super) fn bytes(self) -> usize {
+        self.control.written.load(Relaxed)
+    }
+
+    /// Whether the first `end` bytes have certainly left this machine, and `margin_bytes` more unless nothing is unsent.
+    fn has_sent(self, end: usize, margin_bytes: usize) -> bool {
+        let Some(later_bytes) = self.bytes().checked_sub(end) else {
+            return false;
+        };
+        let Some(tcp) = &self.control.tcp else {
+            return true;
+        };
+        let (held_back, margin_bytes) = match tcp.is_tls {
+            true if self.needs_flush => (TLS_BUFFER_BYTES, margin_bytes.max(TLS_RECORD_BYTES)),
+            true => (0, margin_bytes.max(TLS_RECORD_BYTES)),
+            false => (0, margin_bytes),
+        };
+        let in_kernel = later_bytes.checked_sub(held_back);
+        in_kernel.is_some_and(|bytes| tcp.has_sent_all_but(bytes.saturating_sub(margin_bytes)))
     }
 }
 
@@ -157,7 +208,7 @@ mod tests {
         let (socket, mut unsent, mut client) = stalled().await;
         let (taken, written) = (
             unsent.take(&socket, Progress::Sent).count(),
-            socket.written_bytes(),
+            socket.written().bytes(),
         );
         // Closing a socket with unread input resets it.
         client.writable().await.unwrap();
