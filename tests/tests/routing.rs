@@ -39,15 +39,17 @@ async fn what_has_no_route_is_named_or_refused() -> Result<()> {
     let routed = || Message::new("routed").routing_key("red");
     let lost = || Message::new("lost").routing_key("nobody");
     let published = client
-        .publish_all(Target::exchange("direct"), [routed(), lost(), routed()])
+        .publish_all(
+            Target::exchange("direct").allow_unroutable(),
+            [routed(), lost(), routed()],
+        )
         .await?;
     ensure!(published.unroutable == [1], "{published:?}");
     ensure!(places(&client, &published.message_ids[1]).await?.is_empty());
 
     let before = client.describe_queue("red").await?.counts;
-    let mandatory = Target::exchange("direct").mandatory();
     let error = client
-        .publish_all(mandatory, [routed(), lost()])
+        .publish_all(Target::exchange("direct"), [routed(), lost()])
         .await
         .expect_err("one has no route");
     ensure!(error.reason() == Some(Reason::Unroutable), "{error}");
@@ -55,6 +57,18 @@ async fn what_has_no_route_is_named_or_refused() -> Result<()> {
     ensure!(before == after, "a refused publish was done: {after:?}");
     let exchange = client.describe_exchange("direct").await?;
     ensure!(exchange.unroutable == 1, "{exchange:?}");
+
+    let publisher = client.publisher(Target::exchange("direct")).start();
+    let mut confirms = Vec::new();
+    for message in [routed(), lost(), routed()] {
+        confirms.push(publisher.send(message).await);
+    }
+    for (confirm, expected) in confirms.into_iter().zip([None, Some(Reason::Unroutable), None]) {
+        assert_eq!(
+            confirm.await.map(drop).map_err(|error| error.reason()).err(),
+            expected.map(Some)
+        );
+    }
 
     let error = client.publish(Target::exchange("nowhere"), "x").await;
     let reason = error.expect_err("there is no such exchange").reason();
@@ -256,7 +270,7 @@ async fn routes(client: &Client) -> Result<()> {
     ];
     for (exchange, message, expected) in cases {
         let published = client
-            .publish(Target::exchange(exchange), message.clone())
+            .publish(Target::exchange(exchange).allow_unroutable(), message.clone())
             .await?;
         ensure!(
             published.unroutable.is_empty() != expected.is_empty(),

@@ -387,7 +387,7 @@ async fn dead_letters_go_on(cluster: &Cluster, client: &Client, redrive: u64) ->
 
 async fn routes_go_on(client: &Client) -> Result<()> {
     gives(client, "rest", &["event"]).await?;
-    let topic = Target::exchange("topic");
+    let topic = Target::exchange("topic").allow_unroutable();
     let vip = Message::new("vip").routing_key("orders.eu").header("vip", "yes");
     let other = Message::new("other").routing_key("orders");
     let lost = Message::new("lost").routing_key("nowhere");

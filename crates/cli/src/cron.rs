@@ -89,7 +89,7 @@ struct AddArgs {
     #[arg(long)]
     replace: bool,
     /// Queue to publish to
-    #[arg(long, conflicts_with_all = ["exchange", "routing_key", "mandatory"])]
+    #[arg(long, conflicts_with_all = ["exchange", "routing_key", "mandatory", "allow_unroutable"])]
     queue: Option<String>,
     #[command(flatten)]
     message: MessageOptions,

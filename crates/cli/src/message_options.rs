@@ -25,7 +25,10 @@ pub(crate) struct MessageOptions {
     /// Routing key for a direct or topic exchange
     #[arg(long, value_name = "KEY", requires = "exchange")]
     pub(crate) routing_key: Option<String>,
-    /// Refuse an unroutable message [default: drop it]
+    /// Drop a message that the exchange routes to no queue [default: refuse it, except in amq.pubsub]
+    #[arg(long, requires = "exchange", conflicts_with = "mandatory")]
+    allow_unroutable: bool,
+    /// Refuse such a message also in amq.pubsub
     #[arg(long, requires = "exchange")]
     pub(crate) mandatory: bool,
     /// Message body, as text
@@ -75,6 +78,8 @@ impl MessageOptions {
         };
         if self.mandatory {
             target.mandatory()
+        } else if self.allow_unroutable {
+            target.allow_unroutable()
         } else {
             target
         }

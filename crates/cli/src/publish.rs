@@ -27,7 +27,7 @@ use crate::{input, json};
     after_help = "Examples:\n  quorate publish jobs 'resize 17.png' --header trace=a1b2\n  \
         quorate publish jobs --lines --file jobs.jsonl\n  \
         quorate publish jobs --body 'invoice 9' --dedup-id invoice-9 --group tenant-a --delay 10s\n  \
-        quorate publish --exchange orders --routing-key eu.paid --mandatory --body 'order 9'"
+        quorate publish --exchange orders --routing-key eu.paid --body 'order 9'"
 )]
 pub struct PublishArgs {
     #[command(flatten)]

@@ -57,6 +57,8 @@ pub struct Page {
     pub messages: Vec<MessageInfo>,
     /// The start position of the next page. `None` on the last page.
     pub next: Option<u64>,
+    /// The queue that `next` is a position in; see [`Browse::queue_id`].
+    pub queue_id: u64,
     /// The response reflects all log entries up to this index.
     pub read_index: u64,
 }
@@ -69,6 +71,8 @@ pub struct DetailedPage {
     pub messages: Vec<MessageDetails>,
     /// See [`Page::next`].
     pub next: Option<u64>,
+    /// See [`Page::queue_id`].
+    pub queue_id: u64,
     /// See [`Page::read_index`].
     pub read_index: u64,
     /// The shards that this page has passed without reading them; see [`Browse::skip_unavailable`].
@@ -302,6 +306,13 @@ impl Browse {
         self
     }
 
+    /// Refuses the call with `QUEUE_NOT_FOUND` if the queue was deleted and declared again since the page that had this
+    /// [id](Page::queue_id).
+    pub fn queue_id(mut self, id: u64) -> Self {
+        self.request.queue_id = id;
+        self
+    }
+
     /// Fetches one page.
     ///
     /// # Errors
@@ -313,6 +324,7 @@ impl Browse {
         Ok(Page {
             messages: page.messages.into_iter().map(|message| message.info).collect(),
             next: page.next,
+            queue_id: page.queue_id,
             read_index: page.read_index,
         })
     }
@@ -331,6 +343,7 @@ impl Browse {
                 .map(|message| MessageDetails::new(message, with_content))
                 .collect(),
             next: nonzero(answer.next),
+            queue_id: answer.queue_id,
             read_index: answer.read_index,
             skipped_shards: answer.skipped_shards,
         })
@@ -340,13 +353,16 @@ impl Browse {
     /// meanwhile may appear twice or not at all. The stream ends after the first error; see
     /// [`page`](Self::page) for the errors.
     pub fn messages(self) -> impl Stream<Item = Result<MessageInfo>> + Send + Unpin + 'static {
-        pages(self.request.from, move |from| {
-            let page = self.clone().from(from).page();
-            async move {
-                let page = page.await?;
-                Ok((page.messages, page.next))
-            }
-        })
+        pages(
+            (self.request.from, self.request.queue_id),
+            move |(from, queue_id)| {
+                let page = self.clone().from(from).queue_id(queue_id).page();
+                async move {
+                    let page = page.await?;
+                    Ok((page.messages, page.next.map(|next| (next, page.queue_id))))
+                }
+            },
+        )
     }
 }
 

@@ -47,7 +47,8 @@ pub struct Published {
     pub commit: Commit,
     /// The id of each message, in request order. A duplicate gets the id of the original message.
     pub message_ids: Vec<String>,
-    /// The zero-based indexes of the messages that the exchange could not route. They were dropped.
+    /// The zero-based indexes of the messages that the exchange could not route, and
+    /// [was allowed](crate::Target::allow_unroutable) to drop.
     pub unroutable: Vec<usize>,
     /// Messages discarded as duplicates by their dedup id.
     pub duplicates: Vec<Duplicate>,

@@ -75,10 +75,9 @@ pub enum StreamItem {
 /// The calls of one reader.
 struct Source {
     client: Client,
-    /// Once a node has answered, its start is the next offset, unless the reader is named.
+    /// Once a node has answered, it has the id of the stream. Its start is then the next offset, unless the reader is named.
     request: v1::ReadStreamRequest,
     store: Option<OffsetStore>,
-    stream_id: Option<u64>,
     call: Option<OpenCall>,
     /// Selects the node of the next call.
     turn: usize,
@@ -92,7 +91,8 @@ pub(crate) struct OpenCall {
 
 impl Client {
     /// Reads a stream, by default from the next message on. Any node serves a reader, and the first endpoint is tried first.
-    /// To continue later, give it a [name](ReadStream::reader), or keep its [offset](StreamReader::offset).
+    /// To continue later, give it a [name](ReadStream::reader), or keep its [offset](StreamReader::offset) and its
+    /// [stream id](StreamReader::stream_id) for [`resume`](ReadStream::resume).
     ///
     /// ```no_run
     /// use quorate_client::{StreamItem, StreamStart};
@@ -125,6 +125,13 @@ impl ReadStream {
     pub fn from(mut self, start: StreamStart) -> Self {
         self.request.start = Some(start.into_wire());
         self
+    }
+
+    /// Continues where an earlier reader with this [stream id](StreamReader::stream_id) and [offset](StreamReader::offset) has
+    /// stopped. It is refused with `QUEUE_NOT_FOUND` if the stream was deleted and declared again since.
+    pub fn resume(mut self, stream_id: u64, offset: u64) -> Self {
+        self.request.stream_id = stream_id;
+        self.from(StreamStart::Offset(offset))
     }
 
     /// Returns only the messages whose header `x-stream-filter-value` is one of these values: up to 1,024, of up to 255 bytes.
@@ -220,7 +227,6 @@ impl ReadStream {
                 client: self.client,
                 request: self.request,
                 store: named.as_ref().map(|named| named.store.clone()),
-                stream_id: None,
                 call: None,
                 turn: 0,
             };
@@ -384,8 +390,12 @@ impl Source {
                 Some(call) => self.receive(call).await,
                 None => self.begin_call(patience).await,
             };
+            if let (Ok(response), 0) = (&response, self.request.stream_id) {
+                self.request.stream_id = response.stream_id;
+            }
             let cause = match response {
-                Ok(response) if *self.stream_id.get_or_insert(response.stream_id) != response.stream_id => {
+                // A node of release 0.6.0 ignores the id in the request.
+                Ok(response) if response.stream_id != self.request.stream_id => {
                     let problem = format!(
                         "stream {} was deleted and declared again, so its offsets are those of other messages",
                         self.request.queue

@@ -350,7 +350,7 @@ impl From<v1::ScheduleInfo> for ScheduleInfo {
             every: duration(schedule.every_ms),
             target: given(schedule.exchange)
                 .map_or(Destination::Queue(schedule.queue), Destination::Exchange),
-            mandatory: schedule.mandatory,
+            mandatory: schedule.mandatory == Some(true),
             skip_if_pending: schedule.skip_if_pending,
             message: schedule.message.map(|message| ScheduleMessage {
                 body: message.body,

@@ -11,13 +11,14 @@ use quorate_proto::v1;
 /// client.publish("jobs", "resize 17.png").await?;
 ///
 /// let order = Message::new("order 9").routing_key("eu.paid");
-/// client.publish(Target::exchange("orders").mandatory(), order).await?;
+/// client.publish(Target::exchange("orders"), order).await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Target {
     place: Place,
-    mandatory: bool,
+    /// None leaves it to the broker.
+    mandatory: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -31,25 +32,31 @@ impl Target {
     pub fn queue(name: impl Into<String>) -> Self {
         Self {
             place: Place::Queue(name.into()),
-            mandatory: false,
+            mandatory: None,
         }
     }
 
     /// The exchange with this name, which routes each message by its [routing
-    /// key](crate::Message::routing_key) or headers.
+    /// key](crate::Message::routing_key) or headers. If a message has no route, its publish or transaction is refused
+    /// with [`Reason::Unroutable`](crate::Reason::Unroutable), except in `amq.pubsub`.
     pub fn exchange(name: impl Into<String>) -> Self {
         Self {
             place: Place::Exchange(name.into()),
-            mandatory: false,
+            mandatory: None,
         }
     }
 
-    /// Refuses the publish with [`Reason::Unroutable`](crate::Reason::Unroutable) if any of its messages has
-    /// no route. By default, such messages are dropped and [listed](crate::Published::unroutable) in the
-    /// result.
+    /// Drops the messages that have no route, and [lists](crate::Published::unroutable) them in the result.
+    #[must_use]
+    pub fn allow_unroutable(mut self) -> Self {
+        self.mandatory = Some(false);
+        self
+    }
+
+    /// Refuses a message without a route also in `amq.pubsub`, whose subscribers are no route.
     #[must_use]
     pub fn mandatory(mut self) -> Self {
-        self.mandatory = true;
+        self.mandatory = Some(true);
         self
     }
 

@@ -16,7 +16,7 @@ use crate::target::Target;
 
 /// Settles leases and publishes messages atomically.
 ///
-/// If a lease is stale, a queue is full or missing, or a mandatory message has no route, the whole
+/// If a lease is stale, a queue is full or missing, or a message has no route, the whole
 /// transaction is refused with [`Reason::TransactionRefused`](crate::Reason::TransactionRefused), and
 /// [`Refusal::refused_part`](crate::Refusal::refused_part) identifies the cause. The leases are then
 /// unchanged, and the deliveries can still be settled.

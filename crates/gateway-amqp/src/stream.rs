@@ -105,6 +105,7 @@ pub(crate) async fn open(
     let read = handle.read_stream(ReadOptions {
         queue: subscription.queue.clone(),
         start,
+        stream_id: None,
         filter,
         name: subscription.name.clone(),
         reader,

@@ -1,7 +1,7 @@
 //! RPCs that browse, get, operate on and redrive individual messages.
 
 use quorate_node::broker::{Browse, DeadLetterGroup, Redrive};
-use quorate_node::types::{MessageId, QueueName, Rejection, Selector, VhostName};
+use quorate_node::types::{MessageId, QueueId, QueueName, Rejection, Selector, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -15,10 +15,19 @@ pub(crate) async fn browse(
     request: v1::BrowseRequest,
 ) -> Answer<v1::BrowseResponse> {
     let is_grouped = request.group_dead_letters;
+    let expected = (request.queue_id != 0).then_some(QueueId(request.queue_id));
     let browse = convert::browse(&vhost, request, broker.wall_offset())?;
-    if is_grouped {
-        return dead_letter_groups(&broker, browse).await;
-    }
+    let queue = browse.queue.clone();
+    let mut page = match is_grouped {
+        true => dead_letter_groups(&broker, browse).await?,
+        false => messages(&broker, browse).await?,
+    };
+    // After the read, which has checked the permission and made the state current.
+    page.queue_id = broker.check_queue_id(&queue, expected)?.0;
+    Ok(page)
+}
+
+async fn messages(broker: &Broker, browse: Browse) -> Answer<v1::BrowseResponse> {
     let (read_index, page) = broker.browse(&browse).await?;
     let mut messages = page
         .messages
@@ -30,8 +39,8 @@ pub(crate) async fn browse(
         messages,
         next: cut.map(|first| first.position).or(page.next).unwrap_or_default(),
         read_index,
-        groups: Vec::new(),
         skipped_shards: page.skipped.iter().map(|shard| shard.0.into()).collect(),
+        ..v1::BrowseResponse::default()
     })
 }
 
@@ -47,11 +56,11 @@ async fn dead_letter_groups(broker: &Broker, browse: Browse) -> Answer<v1::Brows
         examples: group.examples.iter().map(ToString::to_string).collect(),
     };
     Ok(v1::BrowseResponse {
-        messages: Vec::new(),
         next: page.next.unwrap_or_default(),
         read_index,
         groups: page.groups.into_iter().map(group).collect(),
         skipped_shards: page.skipped.iter().map(|shard| shard.0.into()).collect(),
+        ..v1::BrowseResponse::default()
     })
 }
 

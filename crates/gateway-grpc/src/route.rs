@@ -27,7 +27,7 @@ impl ServedBy {
                 .to_bytes()
                 .ok()?;
             let route = v1::StreamRoute::decode(bytes).ok()?;
-            let target = convert::target(vhost, &route.queue, &route.exchange, false).ok()?;
+            let target = convert::target(vhost, &route.queue, &route.exchange, None).ok()?;
             Some(
                 broker
                     .better_node(&target, route.client)?

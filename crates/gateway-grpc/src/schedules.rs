@@ -15,7 +15,12 @@ pub(crate) async fn set_schedule(
     request: v1::SetScheduleRequest,
 ) -> Answer<v1::SetScheduleResponse> {
     let id = convert::request_id(request.request_id)?;
-    let new = convert::new_schedule(&broker, &vhost, request.schedule.unwrap_or_default())?;
+    let mut schedule = request.schedule.unwrap_or_default();
+    if schedule.mandatory.is_none() && !request.replace {
+        // A field that is not given is no conflict.
+        schedule.mandatory = broker.is_schedule_mandatory(&schedule_name(&vhost, &schedule.name)?);
+    }
+    let new = convert::new_schedule(&broker, &vhost, schedule)?;
     let (position, (created, view)) = broker.set_schedule(id, new, request.replace).await?;
     Ok(v1::SetScheduleResponse {
         commit: Some(convert::commit(position, broker.wall_offset())),

@@ -7,7 +7,7 @@ use std::mem::take;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, future};
 use quorate_node::broker::{ReadOptions, Replay, StreamFilter, StreamPage, StreamReader};
-use quorate_node::types::{Extent, QueueName, VhostName};
+use quorate_node::types::{Extent, QueueId, QueueName, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -38,6 +38,7 @@ pub(crate) async fn read(
     let options = ReadOptions {
         queue: queue.clone(),
         start: convert::start("start", request.start)?.unwrap_or_default(),
+        stream_id: (request.stream_id != 0).then_some(QueueId(request.stream_id)),
         filter: StreamFilter {
             values: request.filter_values.into_iter().collect(),
             match_unfiltered: request.match_unfiltered,

@@ -51,10 +51,10 @@ macro_rules! with_reasons { ($declare:ident) => { $declare! {
     ExchangeInUse "EXCHANGE_IN_USE" Conflict
         "See its bindings with `quorate exchange show {exchange}` and remove them with `quorate unbind`, or \
          delete it without --if-unused.";
-    /// A message has no route, and the publish is mandatory.
+    /// A message has no route, and the publish does not allow that.
     Unroutable "UNROUTABLE" Conflict
         "See its bindings with `quorate exchange show {exchange}`, bind a queue with `quorate bind \
-         {exchange} QUEUE`, or publish without --mandatory.";
+         {exchange} QUEUE`, or drop the message with --allow-unroutable.";
     /// The queue holds no such message.
     MessageNotFound "MESSAGE_NOT_FOUND" NotFound
         "`quorate browse {queue}` lists the messages of the queue, and `quorate trace` shows the history of \

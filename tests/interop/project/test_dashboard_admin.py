@@ -28,7 +28,7 @@ def test_an_exchange_is_created_bound_published_to_and_deleted(cluster: Cluster,
         page.type("body", "hello")
         page.type("correlation_id", "request-7")
         page.type("routing_key", "refund", Keys.ENTER)
-        page.wait_for("dropped as unroutable", "dialog")
+        page.wait_for("has no route", "dialog")
         page.type("dedup_id", "order-7")
         page.type("routing_key", "order.placed", Keys.ENTER)
         page.wait_for(result, "#notice")

@@ -98,7 +98,7 @@ def test_the_overview_charts_unroutable_messages(cluster: Cluster, page: Dashboa
     page.wait_for("unroutable 0", "#charts")
 
     def is_charted() -> bool:
-        cluster.cli("publish", "--exchange=orders", "--routing-key=lost", "--count=20", "--size=1")
+        cluster.cli("publish", "--exchange=orders", "--allow-unroutable", "--count=20", "--size=1")
         return bool(re.search(r"unroutable [1-9].*\s+Messages by state", page.text("#charts"), re.DOTALL))
 
     wait_for("the rate", is_charted)

@@ -117,7 +117,8 @@ def use_messages(api: Api) -> None:
     message = {"body_base64": "/w==", "properties": {"correlation_id": "c", "headers": {"n": 1}}}
     ids = api("publish", {"queue": "origin", "messages": [message] * 9})["message_ids"]
     tokens = [it["token"] for it in api("lease", {"max": 6}, queue="origin")["deliveries"]]
-    api("transact", {"ack": tokens[:1], "publish": [{"exchange": "x", "body": "", "dedup_id": "d"}] * 2})
+    dropped = {"exchange": "x", "body": "", "dedup_id": "d", "mandatory": False}
+    api("transact", {"ack": tokens[:1], "publish": [dropped] * 2})
     for name, token in zip(("dead_letter", "ack", "nack", "release", "extend"), tokens[1:], strict=True):
         api(name, {"tokens": [token, tokens[0]]})
     api("undo_redrive", {"redrive": api("redrive")["redrive"]}, queue="origin")

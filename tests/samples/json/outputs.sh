@@ -131,7 +131,7 @@ q queue declare latest --dedup-mode replace >/dev/null
 for body in old new; do sample publish latest --body "$body" --dedup-id latest; done
 sample trace --dedup-id latest
 q queue delete latest >/dev/null
-sample publish --exchange events --routing-key lost --body lost --dedup-id lost
+sample publish --exchange events --routing-key lost --allow-unroutable --body lost --dedup-id lost
 printf '\xff' | sample publish full
 sample 'publish --count' 3 jobs --size 1
 failure 'publish --count' 2 full --size 1

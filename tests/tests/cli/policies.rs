@@ -89,7 +89,8 @@ async fn topic_permissions_restrict_routing_keys_until_they_are_cleared() -> Res
     assert_eq!(one(cluster, "permission list-topics")?, granted);
     one(cluster, "auth enable")?;
 
-    let publish = "publish --user ann --password secret --exchange orders --body x --routing-key";
+    let publish =
+        "publish --user ann --password secret --exchange orders --allow-unroutable --body x --routing-key";
     one(cluster, &format!("{publish} eu.paid"))?;
     assert_eq!(
         refused(cluster, &format!("{publish} us.paid"))?["reason"],

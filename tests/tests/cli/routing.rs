@@ -50,7 +50,7 @@ async fn messages_are_led_by_commands() -> Result<()> {
     one(&cluster, "unbind orders --to-exchange everything --key #")?;
     let dropped = one(
         &cluster,
-        "publish --exchange orders --routing-key eu.open --body open",
+        "publish --exchange orders --routing-key eu.open --allow-unroutable --body open",
     )?;
     ensure!(dropped["unroutable"] == json!([0]), "{dropped}");
     let told = run(
@@ -61,6 +61,7 @@ async fn messages_are_led_by_commands() -> Result<()> {
             "orders",
             "--routing-key",
             "eu.open",
+            "--allow-unroutable",
             "--body",
             "open",
         ],
@@ -69,7 +70,7 @@ async fn messages_are_led_by_commands() -> Result<()> {
     ensure!(told.error.contains("quorate exchange show orders"), "{told:?}");
     let mandatory = refused(
         &cluster,
-        "publish --exchange orders --routing-key eu.open --mandatory --body open",
+        "publish --exchange orders --routing-key eu.open --body open",
     )?;
     ensure!(mandatory["reason"] == "UNROUTABLE", "{mandatory}");
 
@@ -132,7 +133,7 @@ async fn headers_choose_and_a_dedup_id_is_taken_once() -> Result<()> {
     ] {
         one(
             &cluster,
-            &format!("publish --exchange regions {headers} --body x"),
+            &format!("publish --exchange regions {headers} --allow-unroutable --body x"),
         )?;
         ensure!(many(&cluster, "lease eu")?.len() == eu, "{headers}");
         ensure!(many(&cluster, "lease either")?.len() == either, "{headers}");

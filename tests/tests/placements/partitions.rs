@@ -205,7 +205,7 @@ async fn findings_cover_placed_exchanges_schedules_and_delay_queues(
          publish mail-later --body x --ttl 1ms
          exchange declare mailbox --kind fanout --placement orders
          cron add mailing --exchange mailbox --mandatory --every 100ms --body x
-         publish --exchange mailbox --count 10 --size 1")?;
+         publish --exchange mailbox --allow-unroutable --count 10 --size 1")?;
     until(&[
         "schedule-refused mailing",
         "unroutable mailbox",

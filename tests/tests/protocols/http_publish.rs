@@ -48,16 +48,17 @@ async fn every_publish_reports_a_dropped_message() -> Result<()> {
     line.expect("OK k\nOK k\nOK\nOK k DUPLICATE\nOK new\n").await?;
 
     let at = |place: usize| json!([{ "place": place, "state": "ready" }]);
+    call(&nodes, "POST /topics/a\nIdempotency-Key: k", json!({})).await?;
     let topic = call(&nodes, "POST /topics/a\nIdempotency-Key: k", json!({})).await?;
     assert_eq!(topic["duplicates"], at(0));
-    let frame = json!({ "op": "publish", "exchange": "x", "body": "" });
+    let frame = json!({ "op": "publish", "exchange": "x", "body": "", "mandatory": false });
     assert_eq!(
         nodes.websocket(0).await?.ask(frame).await?["result"]["unroutable"],
         json!([0])
     );
     let parts = json!({ "publish": [
         { "queue": "a", "messages": [{ "body": "" }, { "body": "" }] },
-        { "exchange": "x", "body": "" },
+        { "exchange": "x", "body": "", "mandatory": false },
         { "queue": "a", "body": "", "dedup_id": "k" },
     ] });
     let done = call(&nodes, "POST /api/v1/transact", parts).await?;
@@ -71,6 +72,60 @@ async fn every_publish_reports_a_dropped_message() -> Result<()> {
         true
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_nobody_would_get_is_refused() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let reason = async |request: &str, body: Value| {
+        anyhow::Ok(nodes.http(0, request, body.to_string()).await?.json["reason"].take())
+    };
+    call(&nodes, "PUT /api/v1/exchanges/x", json!({ "kind": "direct" })).await?;
+    let lost = json!({ "exchange": "x", "body": "" });
+    assert_eq!(reason("POST /api/v1/publish", lost.clone()).await?, "UNROUTABLE");
+    let frame = json!({ "op": "publish", "exchange": "x", "body": "" });
+    assert_eq!(
+        nodes.websocket(0).await?.ask(frame).await?["problem"]["reason"],
+        "UNROUTABLE"
+    );
+    call(
+        &nodes,
+        "POST /api/v1/publish",
+        json!({ "exchange": "amq.pubsub", "body": "" }),
+    )
+    .await?;
+
+    call(&nodes, "POST /topics/a", json!("input")).await?;
+    let token = lease(&nodes, "a").await?["token"].take();
+    let transaction = json!({ "ack": [token], "publish": [lost] });
+    assert_eq!(
+        reason("POST /api/v1/transact", transaction).await?,
+        "TRANSACTION_REFUSED"
+    );
+    call(&nodes, "POST /api/v1/ack", json!({ "token": token })).await?;
+
+    let mut schedule = json!({ "exchange": "x", "every_ms": 3_600_000, "message": { "body": "" } });
+    let unspecified = schedule.clone();
+    schedule["mandatory"] = false.into();
+    for (query, body, is_mandatory) in [
+        ("", &schedule, false),
+        ("", &unspecified, false),
+        ("?replace=true", &unspecified, true),
+    ] {
+        let set = call(&nodes, &format!("PUT /api/v1/schedules/s{query}"), body.clone()).await?;
+        assert_eq!(set["schedule"]["mandatory"], is_mandatory);
+    }
+
+    let mut line = nodes.connect(0, "line").await?;
+    line.ask("PUBLISH x 1 0\n", "ERR INVALID_ARGUMENT").await?;
+    line.ask("SUBSCRIBE x worker", "ERR INVALID_ARGUMENT").await?;
+    assert_eq!(reason("POST /topics/x", json!(1)).await?, "INVALID_ARGUMENT");
+    assert_eq!(
+        reason("GET /api/v1/queues/x", json!({})).await?,
+        "QUEUE_NOT_FOUND"
+    );
+    call(&nodes, "PUT /api/v1/queues/x", json!({})).await?;
+    call(&nodes, "POST /topics/x", json!(1)).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,7 +17,7 @@ async fn requests_are_answered_in_order_and_what_is_not_acked_comes_again() -> R
         .send()
         .await?;
     let mut publisher = nodes.connect(0, "line").await?;
-    publisher.send("publish orders 42 5\r\nhello\r\n\nPUBLISH orders 42 5\nagain\nwhat\nPUBLISH small a 0\n\nPUBLISH small b 0\n\nPING\n").await?;
+    publisher.send("publish orders 42 5\r\nhello\r\n\nPUBLISH orders 42 5\nhello\nwhat\nPUBLISH small a 0\n\nPUBLISH small b 0\n\nPING\n").await?;
     publisher.0.shutdown().await?;
     let answers = publisher.rest().await?;
     let starts = [
@@ -56,6 +56,39 @@ async fn requests_are_answered_in_order_and_what_is_not_acked_comes_again() -> R
         .await?
         .counts;
     assert_eq!((counts.published, counts.acked), (1, 1));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_same_body_under_a_used_id_is_a_duplicate() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    let mut line = nodes.connect(0, "line").await?;
+    line.ask("VERBOSE", "OK").await?;
+    // The second round comes after the acks.
+    for answer in ["OK 1\n", "OK 1 DUPLICATE\n"] {
+        for body in ["a", "b"] {
+            line.send(format!("PUBLISH orders 1 1\n{body}\n")).await?;
+            line.expect(answer).await?;
+        }
+        for delivery in client.lease("orders").max(2).send().await? {
+            assert_eq!(delivery.dedup_id(), Some("1"));
+            delivery.ack().await?;
+        }
+    }
+    assert_eq!(client.describe_queue("orders").await?.counts.acked, 2);
+    let traced = async || {
+        let trace = nodes.http(0, "GET /api/v1/trace?dedup_id=1", "").await.ok()?.json;
+        trace.to_string().contains(r#""change":"acked""#).then_some(())
+    };
+    nodes.cluster().wait_until("a trace by the id", traced).await?;
+
+    nodes
+        .http(0, "PUT /api/v1/queues/edits", r#"{"dedup_mode":"replace"}"#)
+        .await?;
+    line.send("PUBLISH edits 1 1\na\nPUBLISH edits 1 1\nb\n").await?;
+    line.expect("OK 1\nOK 1\n").await?;
+    assert_eq!(client.describe_queue("edits").await?.counts.ready, 1);
     Ok(())
 }
 

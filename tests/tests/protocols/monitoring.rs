@@ -290,8 +290,8 @@ async fn a_user_sees_the_history_findings_and_events_of_its_own_only() -> Result
          publish own --count 2 --size 1
          publish other --count 5 --size 1
          exchange declare unbound --kind fanout
-         publish --exchange unbound --count 10 --size 1
-         cron add digest --exchange unbound --every 1h --body x
+         publish --exchange unbound --allow-unroutable --count 10 --size 1
+         cron add digest --exchange unbound --allow-unroutable --every 1h --body x
          cron run digest",
     )?;
     nodes.amqp.channel(0).await?.0.close(200, "".into()).await?;

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorate_client::Role;
+use quorate_client::{Reason, Role};
 use serde_json::{Value, json};
 
 use super::{Nodes, Socket};
@@ -37,14 +37,18 @@ impl Nodes {
 }
 
 impl Socket {
-    /// Checks the type and the id of the next event, and returns its data. Empty text stands for a missing field.
+    /// Checks the type of the next event and the offset in its id, and returns its data. Empty text stands for a missing field.
     async fn expect_event(&mut self, kind: &str, id: &str) -> Result<Value> {
         let mut event = self.paragraph().await?;
         while event.starts_with(':') {
             event = self.paragraph().await?;
         }
         let field = |name| event.lines().find_map(|line| line.strip_prefix(name));
-        let found = ["event: ", "id: "].map(|name| field(name).unwrap_or_default());
+        let found = ["event: ", "id: "].map(|name| {
+            field(name)
+                .and_then(|text| text.split('@').next())
+                .unwrap_or_default()
+        });
         ensure!(found == [kind, id], "expected {kind:?} with id {id:?}: {event}");
         Ok(serde_json::from_str(field("data: ").unwrap_or("null"))?)
     }
@@ -131,6 +135,69 @@ async fn a_reader_resumes_on_any_node_and_is_told_what_it_has_missed() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_offset_of_an_earlier_stream_skips_no_message_of_a_new_one() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let fill = async || {
+        nodes
+            .succeed(0, &format!("PUT {LOG}"), json!({ "type": "stream" }))
+            .await?;
+        nodes
+            .publish_all("log", json!([{ "body": "a" }, { "body": "b" }]))
+            .await
+    };
+    fill().await?;
+    let start = nodes.read_log(0, "from=1", "").await?.paragraph().await?;
+    let id = start
+        .lines()
+        .find_map(|line| line.strip_prefix("id: "))
+        .context("no id")?;
+    let resumes = async |id: &str, is_restarted: bool| {
+        for (query, header) in [(String::new(), id), (format!("last_event_id={id}"), "")] {
+            let mut reader = nodes.read_log(0, &query, header).await?;
+            let start = reader
+                .expect_event("start", if is_restarted { "-1" } else { "0" })
+                .await?;
+            assert_eq!(start["restarted"], is_restarted);
+        }
+        anyhow::Ok(())
+    };
+    resumes(id, false).await?;
+    let (in_cluster, _) = id.split_once('.').context("no cluster")?;
+    resumes(&format!("{in_cluster}.00000000"), true).await?;
+    let client = nodes.cluster().client().await?;
+    let stream_id = client.read_stream("log").open().await?.stream_id();
+    assert_eq!(
+        client
+            .read_stream("log")
+            .resume(stream_id, 1)
+            .open()
+            .await?
+            .offset(),
+        1
+    );
+    let page = nodes
+        .succeed(0, &format!("GET {LOG}/messages?limit=1"), json!({}))
+        .await?;
+    let queue_id = page["queue_id"].as_str().context("no id")?;
+    let next_page = format!("GET {LOG}/messages?from={}&queue_id={queue_id}", page["next"]);
+    nodes.succeed(0, &next_page, json!({})).await?;
+
+    nodes.succeed(0, &format!("DELETE {LOG}"), json!({})).await?;
+    fill().await?;
+    resumes(id, true).await?;
+    let resumed = client.read_stream("log").resume(stream_id, 1).open().await;
+    assert_eq!(
+        resumed.expect_err("it is another stream").reason(),
+        Some(Reason::QueueNotFound)
+    );
+    assert_eq!(
+        nodes.http(0, &next_page, "").await?.json["reason"],
+        "QUEUE_NOT_FOUND"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_is_only_read_and_a_reader_is_refused_as_an_event_source_needs_it() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     nodes
@@ -160,6 +227,8 @@ async fn a_stream_is_only_read_and_a_reader_is_refused_as_an_event_source_needs_
         ("GET log/read?from=18446744073709551616", "INVALID_ARGUMENT"),
         ("GET log/read?match_unfiltered=true", "INVALID_ARGUMENT"),
         ("GET log/read\nLast-Event-ID: -2", "INVALID_ARGUMENT"),
+        ("GET log/read\nLast-Event-ID: 1@", "INVALID_ARGUMENT"),
+        ("GET log/read?last_event_id=1@2", "INVALID_ARGUMENT"),
         ("POST log/trim", "INVALID_ARGUMENT"),
     ] {
         let response = nodes

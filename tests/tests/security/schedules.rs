@@ -183,7 +183,11 @@ async fn a_message_that_no_queue_takes_stays_out_of_the_log() -> Result<()> {
         Schedule::new("pending", "pending", message()).skip_if_pending(true),
         Schedule::new("duplicate", "duplicate", message().dedup_id("once")),
         Schedule::new("full", "full", message()),
-        Schedule::new("unbound", Target::exchange("unbound"), message()),
+        Schedule::new(
+            "unbound",
+            Target::exchange("unbound").allow_unroutable(),
+            message(),
+        ),
     ];
     for schedule in schedules {
         root.set_schedule(schedule.every(Duration::from_millis(100)))

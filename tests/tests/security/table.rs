@@ -146,7 +146,7 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" broker.bind BindRequest { binding: binding() };
         "a" broker.unbind UnbindRequest { binding: binding() };
         "wa" broker.publish PublishRequest { queue: "q", messages: vec![raw::message("")] };
-        "wa" broker.publish PublishRequest { exchange: "x", messages: vec![raw::message("")] };
+        "wa" broker.publish PublishRequest { exchange: "x", mandatory: Some(false), messages: vec![raw::message("")] };
         "ra" broker.lease LeaseRequest { queue: "q", max_messages: 1_u32 };
         "ra" broker.settle SettleRequest { settlements: ack.clone() };
         "a" broker.import_messages ImportMessagesRequest { queue: "q", messages: vec![v1::ImportedMessage { amqp_properties: vec![0, 0].into(), ..Default::default() }] };

@@ -100,7 +100,7 @@ impl Browse {
             }
             match page.next {
                 0 => break None,
-                next if to_the_end => self.request.from = next,
+                next if to_the_end => (self.request.from, self.request.queue_id) = (next, page.queue_id),
                 next => break Some(next),
             }
         };

@@ -32,7 +32,7 @@ async fn a_message_carries_what_it_was_given() {
             publish.exchange.as_str(),
             publish.mandatory
         ),
-        ("", "orders", true)
+        ("", "orders", Some(true))
     );
     let expected = v1::OutgoingMessage {
         body: "order 9".into(),
@@ -85,7 +85,7 @@ async fn what_had_no_route_and_what_was_known_is_told_by_its_place() {
     })]);
     let messages = ["a", "b", "c"].map(Message::from);
     let published = client(&[&node.address])
-        .publish_all(Target::exchange("orders"), messages)
+        .publish_all(Target::exchange("orders").allow_unroutable(), messages)
         .await
         .unwrap();
     assert_eq!(published.unroutable, [1]);

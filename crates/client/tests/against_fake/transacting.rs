@@ -58,7 +58,7 @@ async fn acks_and_publishes_go_as_one() {
     assert_eq!(request.settlements[0].token, "t1");
     assert_matches!(request.settlements[0].verdict, Some(WireVerdict::Ack(_)));
     assert_eq!(request.publishes[0].queue, "next");
-    assert!(request.publishes[1].mandatory && request.publishes[1].exchange == "progress");
+    assert!(request.publishes[1].mandatory == Some(true) && request.publishes[1].exchange == "progress");
     assert_eq!(delivery.fence(), 1, "a settled delivery still tells what it was");
 }
 

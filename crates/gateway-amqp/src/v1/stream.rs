@@ -171,6 +171,7 @@ impl Reading {
         let options = ReadOptions {
             queue,
             start: Start::Next,
+            stream_id: None,
             filter: StreamFilter::default(),
             name: String::new(),
             reader: None,

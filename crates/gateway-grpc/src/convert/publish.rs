@@ -1,7 +1,7 @@
 //! Converts publishes and their confirms.
 
 use quorate_node::BrokerError;
-use quorate_node::broker::{Position, Publication, Publish, Published};
+use quorate_node::broker::{Position, Publication, Publish, Published, exchange_target};
 use quorate_node::content::Content;
 use quorate_node::types::{Duplicate, Millis, Target, Timestamp, VhostName, WallOffset};
 use quorate_proto::v1;
@@ -46,14 +46,11 @@ pub(crate) fn target(
     vhost: &VhostName,
     queue: &str,
     exchange: &str,
-    mandatory: bool,
+    mandatory: Option<bool>,
 ) -> Result<Target, BrokerError> {
     match (queue, exchange) {
         (queue, "") => Ok(Target::Queue(queue_name(vhost, queue)?)),
-        ("", exchange) => Ok(Target::Exchange {
-            name: exchange_name(vhost, exchange)?,
-            mandatory,
-        }),
+        ("", exchange) => Ok(exchange_target(exchange_name(vhost, exchange)?, mandatory)),
         _ => Err(invalid(
             "exchange",
             "a publish goes to a queue or to an exchange, not both",
@@ -71,6 +68,7 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
             amqp_properties: bytes::Bytes::new(),
             is_from_pubsub: false,
             is_scheduled: false,
+            dedups_by_body: false,
             lease_details: None,
             headers: message.headers,
             body: message.body,
@@ -112,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_publish_goes_to_a_queue_or_to_an_exchange() {
-        let to = |queue, exchange| target(&VhostName::default(), queue, exchange, true);
+        let to = |queue, exchange| target(&VhostName::default(), queue, exchange, None);
         assert_matches!(to("q", ""), Ok(Target::Queue(_)));
         assert_matches!(to("", "x"), Ok(Target::Exchange { mandatory: true, .. }));
         let both = to("q", "x").unwrap_err().to_string();

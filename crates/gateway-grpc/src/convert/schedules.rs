@@ -85,7 +85,7 @@ pub(crate) fn schedule_info(view: ScheduleView) -> v1::ScheduleInfo {
         | Target::Replay(name)
         | Target::Replayed { queue: name, .. } => wire.queue = name.to_string(),
         Target::Exchange { name, mandatory } => {
-            (wire.exchange, wire.mandatory) = (name.to_string(), *mandatory);
+            (wire.exchange, wire.mandatory) = (name.to_string(), Some(*mandatory));
         }
         Target::ExchangeWithKeys { name, .. } => wire.exchange = name.to_string(),
     }

@@ -62,7 +62,6 @@ async fn a_delivery_shows_a_message_as_it_was_published() {
     let request = v1::PublishRequest {
         exchange: "orders".to_owned(),
         messages: vec![published.clone()],
-        mandatory: true,
         ..v1::PublishRequest::default()
     };
     let confirmed = client.publish(request).await.unwrap().into_inner();
@@ -150,7 +149,6 @@ async fn each_refusal_has_its_reason() {
 
     let unroutable = v1::PublishRequest {
         exchange: "orders".to_owned(),
-        mandatory: true,
         messages: vec![v1::OutgoingMessage {
             routing_key: "nowhere".to_owned(),
             ..message("x")

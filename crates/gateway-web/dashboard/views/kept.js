@@ -27,7 +27,7 @@ import { replayForm } from "./replay.js";
 export async function keptTab(view, queue) {
   const { name } = queue;
   const values = Object.fromEntries(view.params);
-  const { since, before, header, from } = values;
+  const { since, before, header, from, queue_id } = values;
   const verb = isStream(queue) ? "Entered" : "Acked";
   const fields = [
     { name: "since", label: `${verb} since`, value: since, hint: "2h or 2026-12-24 18:00" },
@@ -46,10 +46,10 @@ export async function keptTab(view, queue) {
   }
   const { headers, ...times } = filter;
   const pair = Object.entries(headers)[0]?.join("=");
-  const query = { ...times, header: pair, state: !isStream(queue) && "acked", from, body: true, limit: PAGE_SIZE };
+  const query = { ...times, header: pair, state: !isStream(queue) && "acked", body: true, limit: PAGE_SIZE };
   // One request for each page, because a filter may have to read gigabytes.
-  const [{ messages, next, skipped_shards }, heading] = await Promise.all([
-    browsePage(view, name, query),
+  const [{ messages, next, skipped_shards, queue_id: pageQueueId }, heading] = await Promise.all([
+    browsePage(view, name, { ...query, from, queue_id: from && queue_id }),
     !isStream(queue) && historyRow(view, queue),
   ]);
   const ifEmpty = next ? "No messages match so far. The next page searches on." : "No messages match.";
@@ -66,7 +66,7 @@ export async function keptTab(view, queue) {
       "div",
       { class: "row" },
       from && h("a", { href: view.withParams({ from: null }) }, "First page"),
-      next && h("a", { href: view.withParams({ from: next }) }, "Next page"),
+      next && h("a", { href: view.withParams({ from: next, queue_id: pageQueueId }) }, "Next page"),
     ),
     section(
       "Replay",

@@ -10,7 +10,8 @@ import { badge, button, errorBlock, filters, link, skippedAlerts, table } from "
  * @typedef {import("../route.js").View} View
  * @typedef {import("../types.js").Message & { copy_id: string, has_copies: boolean,
  *   properties?: { headers?: Record<string, unknown> } | null }} Message
- * @typedef {{ messages: Message[], next: string | null, skipped_shards?: number[] }} Page `next` is null at the end.
+ * @typedef {{ messages: Message[], next: string | null, queue_id?: string, skipped_shards?: number[] }} Page
+ *   `next` is null at the end.
  * @typedef {import("../route.js").Params} Params
  */
 

@@ -107,12 +107,12 @@ export async function messageOf(view, values) {
 /**
  * @param {View} view
  * @param {Published} published
- * @returns {import("../dom.js").Child[]} Throws for a dropped message, so that the dialog keeps it for another attempt.
+ * @returns {import("../dom.js").Child[]}
  */
 function report(view, { message_id: id, unroutable, duplicates: [duplicate], replacements }) {
   const trace = link(view, id, ["trace"], { id });
   if (duplicate) return ["Not published: it is a duplicate of ", trace, `, which is ${duplicate.state}.`];
-  if (unroutable.length) throw new Error("The message was dropped as unroutable: no binding leads it to a queue");
+  if (unroutable.length) return ["Published ", trace, " to the subscribers. No binding leads it to a queue."];
   const replaced = replacements?.[0]?.replaced_message_id;
   if (replaced)
     return ["Published ", trace, ", which replaces ", link(view, replaced, ["trace"], { id: replaced }), "."];

@@ -258,7 +258,7 @@ function add(view) {
         title: "Routing through an exchange",
         fields: [
           { name: "routing_key", label: "Routing key" },
-          { name: "if_unroutable", label: "If the exchange has no route", options: ["drop", "refuse"] },
+          { name: "if_unroutable", label: "If the exchange has no route", options: ["refuse", "drop"] },
         ],
       },
       {
@@ -277,7 +277,7 @@ function add(view) {
         ...(cron.trim() && { cron, zone: zone.trim() }),
         every_ms: await read(view, values, "every_ms", parseDuration),
         skip_if_pending: if_pending === "skip",
-        mandatory: if_unroutable === "refuse",
+        mandatory: if_unroutable === "drop" ? false : undefined,
         message: await messageOf(view, values),
       };
       const path = ["schedules", name.trim()];

@@ -55,6 +55,8 @@ struct BrowseInput {
     limit: Option<u32>,
     /// The `next` of the page before.
     from: Option<u64>,
+    /// The `queue_id` of the page before. The request fails if the queue was deleted and declared again since.
+    queue_id: Option<u64>,
     /// As this node has them, also without a leader.
     local: Option<bool>,
     /// Leave out the partitions that do not answer, rather than fail.
@@ -108,6 +110,8 @@ struct MessagePage {
     messages: Vec<Message>,
     /// The `from` of the next page. Null on the last page. In a history it can exceed 2^53.
     next: Option<u64>,
+    /// The queue that `next` is a position in. It is text, because it can exceed 2^53.
+    queue_id: String,
     /// The page reflects the log up to this index.
     read_index: u64,
     /// With `skip_unavailable`: the shards that were passed without being read. Absent if there are none.
@@ -177,7 +181,8 @@ async fn browse(
         .with_flag(input.local == Some(true), Browse::local)
         .with_flag(input.skip_unavailable, Browse::skip_unavailable)
         .with(input.limit, Browse::page_size)
-        .with(input.from, Browse::from);
+        .with(input.from, Browse::from)
+        .with(input.queue_id, Browse::queue_id);
     let start = Instant::now();
     let mut page = browse.clone().detailed_page().await?;
     let mut skipped_shards = std::mem::take(&mut page.skipped_shards);
@@ -185,12 +190,18 @@ async fn browse(
         && page.messages.is_empty()
         && start.elapsed() < SEARCH_WITHIN
     {
-        page = browse.clone().from(next).detailed_page().await?;
+        page = browse
+            .clone()
+            .from(next)
+            .queue_id(page.queue_id)
+            .detailed_page()
+            .await?;
         skipped_shards.append(&mut page.skipped_shards);
     }
     Ok(Json(MessagePage {
         messages: page.messages.iter().map(Message::from).collect(),
         next: page.next,
+        queue_id: page.queue_id.to_string(),
         read_index: page.read_index,
         skipped_shards,
     }))

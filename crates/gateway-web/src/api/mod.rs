@@ -10,7 +10,7 @@
 //! | `publish`, `new_message` | `/topics`, publishes and transactions, and their messages |
 //! | `consume` | leases, their settlements, and server-sent events |
 //! | `read` | a stream as server-sent events |
-//! | `event_stream` | the format of server-sent events |
+//! | `event_stream`, `event_id` | the format of server-sent events, and the ids of a stream's events |
 //! | `streams` | the contents and readers of a stream or a history, trim, and stored offsets |
 //! | `messages` | messages as an operator sees them |
 //! | `cluster` | nodes, vhosts and connections |
@@ -24,6 +24,7 @@ mod access;
 mod cluster;
 pub(crate) mod consume;
 mod document;
+mod event_id;
 mod event_stream;
 mod exchanges;
 mod fields;

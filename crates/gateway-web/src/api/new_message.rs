@@ -39,9 +39,9 @@ macro_rules! message_types {
             pub(super) queue: Option<String>,
             /// The exchange that routes the messages.
             pub(super) exchange: Option<String>,
-            /// Refuse the publish if the exchange routes a message to no queue.
-            #[serde(default)]
-            mandatory: bool,
+            /// False drops a message that the exchange routes to no queue. If not given, such a message fails the request, except in
+            /// `amq.pubsub`.
+            mandatory: Option<bool>,
             /// Up to 4,096 messages of 16 MiB in all. All are published, in this order, or none.
             messages: Option<Vec<NewMessage>>,
             $($(#[$attribute])* $field: $outer<$($inner),+>,)*
@@ -110,10 +110,7 @@ impl Publish {
     pub(super) fn resolve(self, messenger: &Messenger, key: Option<&str>) -> Result<broker::Publish> {
         let target = match (&self.queue, &self.exchange) {
             (Some(queue), None) => Target::Queue(messenger.queue(queue)?),
-            (None, Some(exchange)) => Target::Exchange {
-                name: messenger.exchange(exchange)?,
-                mandatory: self.mandatory,
-            },
+            (None, Some(exchange)) => broker::exchange_target(messenger.exchange(exchange)?, self.mandatory),
             _ => return Err(no_single_target()),
         };
         let is_batch = self.messages.is_some();

@@ -7,7 +7,7 @@ use quorate_json::{Position, messages as json};
 use quorate_node::Reason;
 use quorate_node::broker::{self, Published};
 use quorate_node::content::Content;
-use quorate_node::types::{SettingsPatch, Settlement, Target, Verdict};
+use quorate_node::types::{Settlement, Target, Verdict};
 use quorate_rabbitmq::message::set_content_type;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -70,7 +70,7 @@ pub(super) fn routes() -> Routes {
     }
 }
 
-/// Publish the body as it is to a queue, which is created if there is none.
+/// Publish the body as it is to a queue, which is created unless a queue or an exchange has its name.
 #[utoipa::path(
     post,
     path = "/topics/{name}",
@@ -110,10 +110,8 @@ async fn to_topic(
     };
     let (at, published) = match broker.publish(publish.clone()).await {
         Err(error) if error.reason() == Reason::QueueNotFound => {
-            match broker.declare_queue(None, queue, SettingsPatch::default()).await {
-                Err(error) if error.reason() != Reason::QueueConflict => return Err(error.into()),
-                _ => broker.publish(publish).await?,
-            }
+            broker.declare_queue_on_use(&queue).await?;
+            broker.publish(publish).await?
         }
         published => published?,
     };

@@ -1,7 +1,4 @@
 //! Reads a stream as server-sent events. A reader's state between two requests is its last event id, or its stored offset.
-//!
-//! An id is the offset before the next message that the reader needs. So it is the offset of the last message, also of one that
-//! was filtered out or missed, and -1 before offset 0.
 
 use axum::body::to_bytes;
 use axum::extract::{Path, Request};
@@ -10,7 +7,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use quorate_json::{Missed, Properties};
-use quorate_node::broker::{ReadOptions, StreamFilter, StreamMessage, StreamReader};
+use quorate_node::broker::{ReadOptions, StreamFilter, StreamMessage, StreamReader, StreamTag};
 use quorate_node::connection::{Availability, Connection};
 use quorate_node::memory::{ALLOWANCE_BYTES, Use};
 use quorate_node::types::{QueueName, Start, Timestamp};
@@ -24,6 +21,7 @@ use tokio::time::Instant;
 use utoipa::IntoParams;
 
 use super::consume::{dead_letter_of, given};
+use super::event_id::EventId;
 use super::event_stream::{self, COMMENT, COMMENT_EVERY, encode};
 use super::{Routes, routes};
 use crate::SEND_WITHIN;
@@ -33,7 +31,6 @@ use crate::problem::{Problem, Result};
 
 pub(super) const PATH: &str = "/api/v1/queues/{queue}/read";
 
-const LAST_EVENT_ID: &str = "last-event-id";
 /// Tells an `EventSource` to wait this many milliseconds before it connects again.
 const RETRY: &str = "retry: 1000\n";
 /// Events are written when they have this many bytes. JSON can be six times as large as its page.
@@ -46,6 +43,9 @@ struct ReadInput {
     /// `first`, `last`, `next` (the default), an offset, a time such as `2026-12-24T18:00:00Z`, or an age such as `2h`. The header
     /// `Last-Event-ID` overrides it.
     from: Option<String>,
+    /// Resume after the event with this id, for a client that cannot set `Last-Event-ID`, which overrides it.
+    #[serde(default)]
+    last_event_id: String,
     /// Only the messages whose header `x-stream-filter-value` is one of these.
     #[serde(default)]
     filter: Vec<String>,
@@ -67,7 +67,7 @@ pub(super) fn routes() -> Routes {
     }
 }
 
-/// Read a stream as server-sent events: `start`, then a `message` whose id is its offset, a `gap` for missed offsets, and a
+/// Read a stream as server-sent events: `start`, then a `message` whose id names its offset and its stream, a `gap` for missed offsets, and a
 /// `problem` at the end. A named reader gets `active` with its token when it has the name, and `waiting` when another has.
 #[utoipa::path(
     get,
@@ -83,7 +83,8 @@ async fn read_stream(
     Query(input): Query<ReadInput>,
 ) -> Result<Response> {
     let from = input.from.map_or(Ok(Start::Next), |text| start("from", &text))?;
-    let resumed = (resumed_offset(&headers)?.filter(|_| input.reader.is_none())).map(Start::Offset);
+    let resumed = EventId::of(&headers)?.or(EventId::parse("last_event_id", &input.last_event_id)?);
+    let resumed = resumed.filter(|_| input.reader.is_none());
     if input.match_unfiltered && input.filter.is_empty() {
         let problem = "match_unfiltered has no effect without filter; give both, or neither";
         return Err(Problem::of_field("match_unfiltered", problem));
@@ -96,6 +97,7 @@ async fn read_stream(
     let options = |start| ReadOptions {
         queue: queue.clone(),
         start,
+        stream_id: None,
         filter: StreamFilter {
             values: input.filter.iter().cloned().collect(),
             match_unfiltered: input.match_unfiltered,
@@ -103,9 +105,13 @@ async fn read_stream(
         name: input.name.clone(),
         reader: input.reader.clone(),
     };
-    let mut reader = broker.read_stream(options(resumed.unwrap_or(from))).await?;
-    // Offsets only grow, so an id beyond the end is of an earlier stream with this name, unless `from` has asked for it.
-    let is_restarted = resumed.is_some_and(|it| it != from) && reader.offset() > reader.extent().next_offset;
+    let begin = resumed.map_or(from, |id| Start::Offset(id.next_offset));
+    let mut reader = broker.read_stream(options(begin)).await?;
+    let is_restarted = match resumed.and_then(|id| id.stream) {
+        Some(stream) => !reader.continues(stream),
+        // Offsets only grow, so an id beyond the end is of an earlier stream with this name, unless `from` has asked for it.
+        None => begin != from && reader.offset() > reader.extent().next_offset,
+    };
     if is_restarted {
         reader = broker.read_stream(options(Start::First)).await?;
     }
@@ -118,14 +124,16 @@ async fn read_stream(
             "next_offset": reader.extent().next_offset,
             "restarted": is_restarted,
         });
-        let fields = format!("{RETRY}event: start\n{}", id_before(reader.offset()));
-        let output = Output {
+        let mut output = Output {
             broker,
             queue,
+            stream: input.reader.is_none().then(|| reader.tag()),
             events,
-            unsent: encode(&fields, &start),
+            unsent: Vec::new(),
             sent_at: Instant::now(),
         };
+        let fields = format!("{RETRY}event: start\n{}", output.id_before(reader.offset()));
+        output.unsent = encode(&fields, &start);
         quorate_node::panics::spawn(forward(connection, reader, output));
     }
     Ok(response)
@@ -138,7 +146,7 @@ pub(super) async fn keep_retrying(request: Request, next: Next) -> Response {
     let is_event_source =
         request.method() == Method::GET && accepted == Some(event_stream::CONTENT_TYPE.as_bytes());
     // By the standard, an event without an id would clear the last one.
-    let id = resumed_offset(request.headers()).ok().flatten().map(id_before);
+    let id = EventId::of(request.headers()).ok().flatten().map(EventId::line);
     let response = next.run(request).await;
     if !is_event_source || response.status().is_success() {
         return response;
@@ -172,25 +180,12 @@ pub(super) fn start(field: &str, text: &str) -> Result<Start> {
     })
 }
 
-/// The offset after the last event id.
-fn resumed_offset(headers: &HeaderMap) -> Result<Option<u64>> {
-    let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else {
-        return Ok(None);
-    };
-    let id = id.to_str().ok().and_then(|id| id.trim().parse::<i128>().ok());
-    let offset = id.and_then(|id| u64::try_from(id.checked_add(1)?).ok());
-    let invalid = || Problem::invalid("Last-Event-ID: give the id of an event, which is an offset or -1");
-    offset.map(Some).ok_or_else(invalid)
-}
-
-fn id_before(offset: u64) -> String {
-    format!("id: {}\n", i128::from(offset) - 1)
-}
-
 /// The events on their way to a client.
 struct Output {
     broker: Broker,
     queue: QueueName,
+    /// For the event ids.
+    stream: Option<StreamTag>,
     events: mpsc::Sender<Bytes>,
     unsent: Vec<u8>,
     sent_at: Instant,
@@ -240,26 +235,32 @@ impl Output {
             if let Some(missed) = &page.missed {
                 resumes_at = missed.end;
                 let gap = Missed::from(missed.clone());
-                let fields = format!("event: gap\n{}", id_before(resumes_at));
+                let fields = format!("event: gap\n{}", self.id_before(resumes_at));
                 self.unsent.extend(encode(&fields, &gap));
             }
             for message in &page.messages {
                 resumes_at = message.offset + 1;
                 let data = message_json(&self.queue, message);
-                self.unsent.extend(encode(&id_before(resumes_at), &data));
+                self.unsent.extend(encode(&self.id_before(resumes_at), &data));
                 if self.unsent.len() >= WRITE_BYTES {
                     self.flush().await?;
                     reader.progress().reach(resumes_at);
                 }
             }
             if page.next_offset > resumes_at {
-                self.unsent.extend((id_before(page.next_offset) + "\n").bytes());
+                self.unsent
+                    .extend((self.id_before(page.next_offset) + "\n").bytes());
             }
             if self.unsent.is_empty() && self.sent_at.elapsed() >= COMMENT_EVERY {
                 self.unsent.extend(COMMENT);
             }
             self.flush().await?;
         }
+    }
+
+    fn id_before(&self, next_offset: u64) -> String {
+        let stream = self.stream;
+        EventId { next_offset, stream }.line()
     }
 
     fn announce_claim(&mut self, reader: &StreamReader) {
@@ -271,7 +272,7 @@ impl Output {
                 json!({ "token": token.to_string(), "offset": reader.offset() }),
             ),
         };
-        let fields = format!("event: {event}\n{}", id_before(reader.offset()));
+        let fields = format!("event: {event}\n{}", self.id_before(reader.offset()));
         self.unsent.extend(encode(&fields, &data));
     }
 

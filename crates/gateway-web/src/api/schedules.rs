@@ -34,9 +34,9 @@ struct ScheduleInput {
     queue: Option<String>,
     /// The exchange that routes each message, which must exist.
     exchange: Option<String>,
-    /// Count an occurrence that the exchange routes to no queue as refused.
-    #[serde(default)]
-    mandatory: bool,
+    /// False counts an occurrence that the exchange routes to no queue as unroutable, and not as refused. If not given, it is as in a
+    /// publish, or as in the existing schedule unless that is replaced.
+    mandatory: Option<bool>,
     /// Skip an occurrence while the previous message is ready, delayed or leased.
     #[serde(default)]
     skip_if_pending: bool,
@@ -138,7 +138,9 @@ async fn set_schedule(
 ) -> Answer<json::ScheduleChanged> {
     let target = match (input.queue, input.exchange) {
         (Some(queue), None) => Target::queue(queue),
-        (None, Some(exchange)) => Target::exchange(exchange).with_flag(input.mandatory, Target::mandatory),
+        (None, Some(exchange)) => Target::exchange(exchange)
+            .with_flag(input.mandatory == Some(true), Target::mandatory)
+            .with_flag(input.mandatory == Some(false), Target::allow_unroutable),
         _ => return Err(no_single_target()),
     };
     let properties = input

@@ -18,7 +18,7 @@
 //! | `leasing` | pull leases and settlements |
 //! | `transact` | transactions of settlements and publishes |
 //! | `messages` | browse, trace, redrive and operator actions on individual messages |
-//! | `reader` | reads a stream |
+//! | `reader`, `stream_tag` | reads a stream, and names the stream of an offset |
 //! | `streams` | describes and trims a stream or a history |
 //! | `stream_reads`, `replay` | browses those, and publishes their messages again |
 //! | `dead_letters` | groups dead letters by origin, reason and error |
@@ -64,6 +64,7 @@ mod services;
 mod setup;
 mod sites;
 mod stream_reads;
+mod stream_tag;
 mod streams;
 mod time;
 mod transact;
@@ -92,13 +93,14 @@ pub use self::replay::{REPLAY_HEADER, Replay, ReplayCursor, Replayed};
 pub use self::schedules::{NewSchedule, ScheduleView};
 pub(crate) use self::services::Services;
 pub use self::setup::SetupStep;
+pub use self::stream_tag::StreamTag;
 pub use self::streams::StreamInfo;
 pub use self::transact::Transacted;
 pub use crate::access::MembershipChange;
 use crate::access::Rights;
 use crate::common::error::BrokerError;
 pub use crate::common::position::{Answered, Position};
-pub use crate::common::publication::{Publication, Publish, Published};
+pub use crate::common::publication::{Publication, Publish, Published, exchange_target};
 pub use crate::controllers::moves::{MoveMember, MoveStatus, MoveView, RunningMove};
 pub use crate::controllers::placed::{
     PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView,

@@ -4,11 +4,13 @@ use std::time::Duration;
 
 use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, PurgeStates, SettingsPatch};
-use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, ShardId, Timestamp, VhostName};
+use quorate_core::ids::{
+    ExchangeName, NodeId, QueueId, QueueName, RequestId, SessionId, ShardId, Timestamp, VhostName,
+};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{ConsumerView, LeaseHolders, Partial, QueueCounts, QueueView};
 
-use super::Broker;
+use super::{Broker, standard_kind};
 use crate::access::{Action, Rights};
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
@@ -59,6 +61,51 @@ impl Broker {
             .await?;
         self.counter().add(Count::QueuesDeclared, 1);
         Ok(declared)
+    }
+
+    /// Declares a missing queue with default settings, for a protocol that creates a queue at its first use. Refuses the name of an
+    /// exchange: the caller most likely means that, and nobody would read the queue.
+    pub async fn declare_queue_on_use(&self, name: &QueueName) -> Result<(), BrokerError> {
+        let exists = self.requester.look(false, |state, rights| {
+            if state.queue_named(name).is_some() {
+                return Ok(true);
+            }
+            rights.check(Action::Configure, name)?;
+            let is_exchange =
+                |exchange: ExchangeName| standard_kind(&exchange).is_some() || state.exchange_settings(&exchange).is_some();
+            let exchange = VhostName::new(name.vhost()).and_then(|vhost| ExchangeName::in_vhost(&vhost, name.as_str()));
+            if exchange.is_ok_and(is_exchange) {
+                let problem = format!(
+                    "{name} is an exchange, and there is no such queue; publish to the exchange with POST /api/v1/publish, or name \
+                     one of its queues, or declare a queue of this name first"
+                );
+                return Err(BrokerError::Invalid { field: "queue", problem });
+            }
+            Ok(false)
+        });
+        if exists.await?.1 {
+            return Ok(());
+        }
+        match self
+            .declare_queue(None, name.clone(), SettingsPatch::default())
+            .await
+        {
+            Ok(_) | Err(BrokerError::Rejected(Rejection::QueueConflict { .. })) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The id of a queue in this node's state. `expected` is the id of the queue that a caller's position or offset comes from.
+    pub fn check_queue_id(
+        &self,
+        name: &QueueName,
+        expected: Option<QueueId>,
+    ) -> Result<QueueId, BrokerError> {
+        match self.groups().look_at_root(|state| state.queue_named(name)) {
+            None => Err(Rejection::QueueNotFound(name.clone()).into()),
+            Some(id) if expected.is_none_or(|expected| expected == id) => Ok(id),
+            Some(_) => Err(BrokerError::QueueReplaced(name.clone())),
+        }
     }
 
     /// Changes the given settings of a queue.

@@ -14,7 +14,7 @@ use quorate_mutants::mutant;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::Broker;
+use super::{Broker, StreamTag};
 use crate::common::caller::Route;
 use crate::common::content::Content;
 use crate::common::error::{BrokerError, Class};
@@ -57,6 +57,8 @@ pub struct ReadOptions {
     pub queue: QueueName,
     /// Where to begin.
     pub start: Start,
+    /// The [stream](StreamReader::stream_id) that `start` comes from. Another one with its name is refused.
+    pub stream_id: Option<QueueId>,
     /// Which messages to pass on.
     pub filter: StreamFilter,
     /// For listings; up to 255 bytes.
@@ -131,6 +133,7 @@ impl Broker {
             let name = options.queue;
             requester.begin_read(false).await?.1.read(&name)?;
             let (id, settings) = self.id_and_settings(&name)?;
+            self.check_queue_id(&name, options.stream_id)?;
             settings.check_has_offsets(&name)?;
             let (offset, extent) = seek(&requester, (&name, id), 0, options.start).await?;
             if let Some(reader) = &options.reader
@@ -207,6 +210,18 @@ impl StreamReader {
     #[must_use]
     pub fn stream_id(&self) -> QueueId {
         self.id
+    }
+
+    /// Differs also between the streams of two clusters.
+    #[must_use]
+    pub fn tag(&self) -> StreamTag {
+        StreamTag::of(self.requester.groups(), self.id)
+    }
+
+    /// Whether the offsets of the reader that had this tag hold for this one.
+    #[must_use]
+    pub fn continues(&self, earlier: StreamTag) -> bool {
+        self.tag().continues(self.requester.groups(), earlier)
     }
 
     /// The offset at which the next page begins.

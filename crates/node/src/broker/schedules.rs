@@ -185,6 +185,18 @@ impl Broker {
         ))
     }
 
+    /// Whether a schedule refuses an unroutable occurrence, in this node's state. None unless it publishes to an exchange.
+    #[must_use]
+    pub fn is_schedule_mandatory(&self, name: &ScheduleName) -> Option<bool> {
+        // Discarded: there is no such schedule.
+        self.groups().look_at_root(
+            |state| match state.schedule(name).ok()?.definition.publish.target {
+                Target::Exchange { mandatory, .. } => Some(mandatory),
+                _ => None,
+            },
+        )
+    }
+
     /// Whether any vhost has a schedule, in this node's state.
     #[must_use]
     pub fn has_schedules(&self) -> bool {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::command::{self, NewMessage, Target};
-use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
+use quorate_core::command::{self, NewMessage, PUBSUB_EXCHANGE, Target};
+use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::limits::{PRIORITY_MAX, TRANSACTION_MESSAGES_MAX};
 use quorate_core::outcome::{self, Duplicate, Replacement};
 
@@ -13,6 +13,7 @@ use crate::common::config::{
 };
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
+use crate::common::times::check_time;
 
 /// One message of a publish.
 #[derive(Clone, Debug, Default)]
@@ -54,6 +55,14 @@ pub struct Published {
     pub duplicates: Vec<Duplicate>,
     /// The messages that have replaced a waiting one, in order.
     pub replacements: Vec<Replacement>,
+}
+
+/// The target of a publish to an exchange, from a protocol other than AMQP. An unroutable message is refused unless the caller says
+/// otherwise. The exception is pub/sub, whose subscribers are no route.
+#[must_use]
+pub fn exchange_target(name: ExchangeName, mandatory: Option<bool>) -> Target {
+    let mandatory = mandatory.unwrap_or_else(|| name.as_str() != PUBSUB_EXCHANGE);
+    Target::Exchange { name, mandatory }
 }
 
 impl Publish {
@@ -186,7 +195,7 @@ impl<'a> Encoder<'a> {
         }
         Ok(NewMessage {
             delay: publication.delay,
-            deliver_at: publication.deliver_at,
+            deliver_at: check_time("deliver_at_ms", publication.deliver_at)?,
             ttl: publication.ttl,
             priority,
             routing_fields,
@@ -235,7 +244,6 @@ mod tests {
     use std::collections::BTreeMap;
 
     use quorate_core::command::RoutingFields;
-    use quorate_core::ids::ExchangeName;
     use quorate_core::outcome::MessageState;
 
     use super::*;
@@ -270,6 +278,22 @@ mod tests {
             .publish(publish(target, vec![content]))
             .unwrap();
         publish.messages[0].routing_fields.clone()
+    }
+
+    #[test]
+    fn a_publish_is_mandatory_by_default_except_in_pubsub() {
+        for (name, given, mandatory) in [
+            ("x", None, true),
+            ("x", Some(false), false),
+            (PUBSUB_EXCHANGE, None, false),
+            (PUBSUB_EXCHANGE, Some(true), true),
+        ] {
+            let name = ExchangeName::new(name).unwrap();
+            assert_eq!(
+                exchange_target(name.clone(), given),
+                Target::Exchange { name, mandatory }
+            );
+        }
     }
 
     #[test]

@@ -860,10 +860,10 @@ pub struct PublishRequest {
     /// The destination exchange. Set either this or `queue`.
     #[prost(string, tag = "4")]
     pub exchange: ::prost::alloc::string::String,
-    /// Refuse with UNROUTABLE if a message has no route. Otherwise, such messages are dropped and listed in the
-    /// response.
-    #[prost(bool, tag = "5")]
-    pub mandatory: bool,
+    /// True: refuse with UNROUTABLE if a message has no route. False: drop such messages, and list them in the response.
+    /// Unset = true, except for the exchange `amq.pubsub`, whose subscribers are no route.
+    #[prost(bool, optional, tag = "5")]
+    pub mandatory: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PublishResponse {
@@ -1334,6 +1334,10 @@ pub struct BrowseRequest {
     /// Leave out the partitions that do not answer, rather than fail.
     #[prost(bool, tag = "8")]
     pub skip_unavailable: bool,
+    /// The previous page's `queue_id`. Refused with QUEUE_NOT_FOUND if the queue was deleted and declared again since. 0 = the queue
+    /// that has the name now.
+    #[prost(uint64, tag = "9")]
+    pub queue_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BrowseResponse {
@@ -1350,6 +1354,9 @@ pub struct BrowseResponse {
     /// With `skip_unavailable`: the shards of the partitions that this page has passed without reading them.
     #[prost(uint32, repeated, tag = "5")]
     pub skipped_shards: ::prost::alloc::vec::Vec<u32>,
+    /// As QueueInfo.id. Pass it with `next`, which is a position only in this queue.
+    #[prost(uint64, tag = "6")]
+    pub queue_id: u64,
 }
 /// The dead letters with one origin, reason and error pattern. A MessageFilter with these three matches exactly them.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1595,6 +1602,10 @@ pub struct ReadStreamRequest {
     /// new name. One reader of a name is active, and the others wait.
     #[prost(string, tag = "7")]
     pub reader: ::prost::alloc::string::String,
+    /// The `stream_id` of the response that `start` comes from. Refused with QUEUE_NOT_FOUND if the stream was deleted and declared
+    /// again since. 0 = the stream that has the name now.
+    #[prost(uint64, tag = "8")]
+    pub stream_id: u64,
 }
 /// The first response comes at once, without messages. Later ones come at least about once a second, and may be empty.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3220,7 +3231,7 @@ pub mod broker_client {
             self.inner.unary(req, path, codec).await
         }
         /// Reads a stream in order, and waits at its end for more. Any node serves it, and only a named reader writes to the log. After a
-        /// retryable error, call it again on any node with the last `next_offset`, and compare `stream_id`.
+        /// retryable error, call it again on any node with the last `next_offset` and `stream_id`.
         pub async fn read_stream(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadStreamRequest>,
@@ -3620,7 +3631,7 @@ pub mod broker_server {
             + std::marker::Send
             + 'static;
         /// Reads a stream in order, and waits at its end for more. Any node serves it, and only a named reader writes to the log. After a
-        /// retryable error, call it again on any node with the last `next_offset`, and compare `stream_id`.
+        /// retryable error, call it again on any node with the last `next_offset` and `stream_id`.
         async fn read_stream(
             &self,
             request: tonic::Request<super::ReadStreamRequest>,
@@ -8170,9 +8181,10 @@ pub struct Schedule {
     /// The destination exchange, which must exist. Set either this or `queue`.
     #[prost(string, tag = "6")]
     pub exchange: ::prost::alloc::string::String,
-    /// Count an occurrence that has no route as refused.
-    #[prost(bool, tag = "7")]
-    pub mandatory: bool,
+    /// Count an occurrence that has no route as refused. Unset = as in a PublishRequest, or as in the existing schedule unless that
+    /// is replaced.
+    #[prost(bool, optional, tag = "7")]
+    pub mandatory: ::core::option::Option<bool>,
     /// Up to 1 MiB, and without `deliver_at_ms`. Each occurrence also gets the headers `x-schedule`, with the name, and
     /// `x-scheduled-at`, with its planned time as RFC 3339 in UTC.
     #[prost(message, optional, tag = "8")]

@@ -266,18 +266,15 @@ impl Connection {
         self.execute(declare).await
     }
 
-    /// Declares a queue with default settings unless it exists. Only creating it requires the configure
-    /// permission.
+    /// [Declares](Broker::declare_queue_on_use) a queue unless it exists. Only creating it requires the configure permission.
     pub async fn ensure_queue(&self, name: &QueueName) -> Result<(), BrokerError> {
         let exists = || self.queue_settings(name, |_| ()).is_some();
         if exists() {
             return Ok(());
         }
-        let declared = self.declare_queue(name.clone(), SettingsPatch::default()).await;
-        match declared {
-            Err(BrokerError::Rejected(Rejection::QueueConflict { .. })) => Ok(()),
+        match Box::pin(self.broker.declare_queue_on_use(name)).await {
             Err(_) if exists() => Ok(()),
-            declared => declared.map(drop),
+            declared => declared,
         }
     }
 

@@ -97,6 +97,11 @@ pub enum BrokerError {
     /// The consumer was cancelled, because its queue was deleted.
     #[error("the consumer was cancelled: its queue {0} was deleted")]
     ConsumerCancelled(QueueName),
+    /// The caller's position or offset is of an earlier queue with this name.
+    #[error(
+        "queue {0} was deleted and declared again, so the position is that of another message; begin at its first message"
+    )]
+    QueueReplaced(QueueName),
     /// The caller's credentials are missing, wrong or revoked.
     #[error("{0}")]
     LoginRefused(Cow<'static, str>),

@@ -153,6 +153,7 @@ impl BrokerError {
             Self::UpgradePending(_) => Reason::UpgradePending,
             Self::SessionLost | Self::ClientGone => Reason::SessionLost,
             Self::ConsumerCancelled(_) => Reason::ConsumerCancelled,
+            Self::QueueReplaced(_) => Reason::QueueNotFound,
             Self::Unknown(_) | Self::UnknownInShard(_) => Reason::UnknownOutcome,
             Self::Internal(_) => Reason::Internal,
             Self::LoginRefused(_) => Reason::LoginRefused,
@@ -166,7 +167,7 @@ impl BrokerError {
         let pairs = match self {
             Self::Rejected(rejection) => return rejection_context(rejection),
             Self::Invalid { field, .. } => vec![pair("field", field)],
-            Self::ConsumerCancelled(queue) => vec![pair("queue", queue)],
+            Self::ConsumerCancelled(queue) | Self::QueueReplaced(queue) => vec![pair("queue", queue)],
             Self::MessageTooLarge { bytes, limit } | Self::HeadersTooLarge { bytes, limit } => {
                 vec![pair("bytes", bytes), pair("limit", limit)]
             }
