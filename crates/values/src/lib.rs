@@ -19,7 +19,7 @@ pub use self::path::path;
 pub use self::rate::Rate;
 pub use self::size::Size;
 pub use self::stream_place::{StreamPlace, stream_place};
-pub use self::timestamp::{for_broker, is_unix_seconds, timestamp_ms};
+pub use self::timestamp::{for_broker, timestamp_ms};
 
 /// The items of a list whose parts are separated by commas or spaces. Spaces around the `=` of a pair do not separate.
 pub fn items<S: AsRef<str>>(parts: &[S]) -> impl Iterator<Item = &str> {

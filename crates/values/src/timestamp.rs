@@ -20,8 +20,7 @@ pub fn for_broker(at_ms: u64) -> u64 {
 }
 
 /// Whether a number that stands for a time is Unix seconds, and not milliseconds.
-#[must_use]
-pub fn is_unix_seconds(number: u64) -> bool {
+fn is_unix_seconds(number: u64) -> bool {
     SECONDS.contains(&number)
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_values::{Rate, is_unix_seconds};
+use quorate_values::Rate;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
@@ -51,16 +51,6 @@ pub(super) fn redrive_rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<
     label(from)?
         .map(|text| parse_rate(if text == "0" { "1" } else { &text }))
         .transpose()
-}
-
-/// Milliseconds since 1970. A time in seconds would lie in the past, and so deliver a message at once.
-pub(super) fn time_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
-    match Option::deserialize(from)? {
-        Some(time) if is_unix_seconds(time) => Err(Error::custom(format_args!(
-            "{time} looks like seconds; give milliseconds since 1970, such as {time}000"
-        ))),
-        time => Ok(time),
-    }
 }
 
 fn parse_rate<E: Error>(text: &str) -> Result<Rate, E> {

@@ -78,7 +78,6 @@ message_types! {
     /// It becomes ready after this long.
     delay_ms: Option<u64>,
     /// It becomes ready at this time.
-    #[serde(default, deserialize_with = "fields::time_ms")]
     deliver_at_ms: Option<u64>,
     /// It expires after this long; the queue's TTL if not given.
     ttl_ms: Option<u64>,

@@ -27,7 +27,6 @@ struct Options {
     #[serde(default)]
     header: Vec<String>,
     delay_ms: Option<u64>,
-    #[serde(default, deserialize_with = "super::fields::time_ms")]
     deliver_at_ms: Option<u64>,
     ttl_ms: Option<u64>,
     /// 0 to 9.

@@ -52,7 +52,6 @@ struct MessagesToReschedule {
     dedup_ids: Vec<String>,
     /// Without this and `deliver_at_ms`, they are ready at once.
     delay_ms: Option<u64>,
-    #[serde(default, deserialize_with = "fields::time_ms")]
     deliver_at_ms: Option<u64>,
 }
 
