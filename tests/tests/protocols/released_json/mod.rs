@@ -202,6 +202,7 @@ fn fake_management_api() -> Result<SocketAddr> {
             let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
             let body = match head.split(['/', '?', ' ']).nth(3) {
                 Some("overview") => json!({ "rabbitmq_version": "4.2.5" }),
+                Some("whoami") => json!({ "tags": ["administrator"] }),
                 Some("definitions") => json!({ "queues": [{ "vhost": "/", "name": "migrated" }] }),
                 Some("queues") => json!([{
                     "vhost": "/", "name": "frames", "type": "classic", "arguments": { "x-expires": 1 }, "messages": 0,
