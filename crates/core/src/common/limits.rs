@@ -37,6 +37,14 @@ pub const BUCKET_SWEEP: Millis = Millis(1_000);
 pub const IDLE_GROUPS_MAX: u64 = 1_000_000;
 /// Most bytes of the name of a group, or of a dedup id.
 pub const LABEL_BYTES_MAX: usize = 255;
+/// Most bytes that a node appends to a dedup id as [marks](crate::command::DedupMarks).
+pub const DEDUP_MARKS_BYTES_MAX: usize = 160;
+/// Most messages that one message replaces at once. Later entries replace the rest of a backlog with its key.
+pub const REPLACED_AT_ONCE_MAX: usize = 16;
+/// Most routing steps to find out whether a message reaches a replacing queue after its delays. A chain of ten TTL queues fits.
+pub const LOOK_AHEAD_STEPS_MAX: usize = 1_024;
+/// The first backoff of a new queue. With its jitter, the four waits between five attempts take 67 to 90 s.
+pub const BACKOFF_INITIAL_DEFAULT: Millis = Millis(6_000);
 /// Most messages in one publish.
 pub const PUBLISH_MESSAGES_MAX: usize = 4_096;
 /// Most bytes of one content: a body of 16 MiB, headers of 64 KiB, and 4 KiB
@@ -302,4 +310,7 @@ pub const RETENTION_GRACE_BYTES: u64 = 16 * 1024 * 1024;
 /// Most stored offsets of one stream. A listing has them all.
 pub const NAMED_READERS_PER_STREAM_MAX: usize = 1_000;
 /// Most stored offsets of all streams. Each has two series in the metrics, and a session while its reader is active.
-pub const NAMED_READERS_MAX: usize = 10_000;
+/// A vhost may have as many as are still free, so one gets at most half of them.
+pub const NAMED_READERS_MAX: usize = 20_000;
+/// The same under `OldRule::ReaderNamesUnshared`.
+pub const NAMED_READERS_MAX_V6: usize = 10_000;

@@ -99,6 +99,13 @@ macro_rules! settings {
                 [$(self.$field.is_some().then_some($name),)*].into_iter().flatten()
             }
 
+            /// Takes the named settings from another patch.
+            pub(crate) fn take_from(&mut self, other: &Self, names: &[&str]) {
+                $(if names.contains(&$name) {
+                    self.$field.clone_from(&other.$field);
+                })*
+            }
+
             /// Sets a setting by its name in the public API. Returns false if no setting has that name.
             ///
             /// # Errors
@@ -140,7 +147,7 @@ settings! {
         8 overflow "overflow": Overflow = Overflow::Reject,
         /// TTL of a message that is not leased; zero = none. Applies to messages published after it was set.
         9 message_ttl "message_ttl_ms": Millis = Millis(0),
-        /// Delay before the first retry.
+        /// Delay before the first retry. A new native queue gets [`BACKOFF_INITIAL_DEFAULT`](crate::limits::BACKOFF_INITIAL_DEFAULT).
         10 backoff_initial "backoff_initial_ms": Millis = Millis(0),
         /// Doubling stops here.
         11 backoff_max "backoff_max_ms": Millis = Millis(60_000),
@@ -164,7 +171,7 @@ settings! {
         19 ready_bytes_max "max_ready_bytes": Option<u64> = None,
         /// Higher priorities count as this one; zero = first in, first out.
         20 priority_max "max_priority": u8 = PRIORITY_MAX,
-        /// A dead letter that has no target is dropped, unless its attempts are used up.
+        /// Without a dead-letter target, it drops a message that is [rejected](crate::command::Verdict::Reject).
         21 discard_dead_letters "discard_dead_letters": bool = false,
         /// Its dead letters carry their [history](crate::history), and one that is rejected may go back to queues that
         /// it has left.
@@ -236,6 +243,12 @@ settings! {
         109 queue_type: crate::policy::QueueType,
         /// Of a stream: its next offset is at least this. A recovered root tells it to the shards, which may not have been recovered.
         110 offset_min: u64,
+        /// Its overflow is the default of AMQP, and nobody has asked for it. See [`Settings::length_overflow`].
+        111 has_implied_overflow: (),
+        /// Its `backoff_initial` is the default of a new queue, and nobody has asked for it.
+        112 has_implied_backoff: (),
+        /// The policies that give it settings beside those that `overrides` names.
+        113 further_policies: crate::policy::FurtherPolicies,
     }
 }
 
@@ -270,6 +283,8 @@ settings! {
         104 declared_by: UserName,
         /// In the root: what chose its placement.
         106 placed_by: crate::placement::PlacedBy,
+        /// The policies that give it settings beside those that `overrides` names.
+        113 further_policies: crate::policy::FurtherPolicies,
     }
 }
 

@@ -23,12 +23,14 @@ use crate::legacy::OldRule;
 use crate::limits;
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
-use crate::outcome::{Outcome, Rejection, Reply};
+use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
 use crate::placement::PARTITION_BITS;
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
 
 /// Passing over this many recipients or suspects takes about as long as one delivery.
 const PASSED_OVER_PER_DELIVERY: usize = 16;
+/// Replacing one message of a backlog counts as this many deliveries, which keeps an entry as short as one with expiries.
+const DELIVERIES_PER_REPLACEMENT: usize = 16;
 
 /// Waiting lease requests.
 #[derive(Debug, Default)]
@@ -220,6 +222,11 @@ impl StateMachine {
             return;
         }
         let began = self.assigned;
+        while (self.queues.get(&id)).is_some_and(Queue::has_backlog_to_replace) && self.may_assign(id, began)
+        {
+            self.replace_backlog(id);
+            self.assigned += DELIVERIES_PER_REPLACEMENT;
+        }
         let mut served = Vec::new();
         let mut shares: BTreeMap<(ClientId, u64), Answer> = BTreeMap::new();
         while let Some(recipient) = self.next_recipient(id)
@@ -277,10 +284,13 @@ impl StateMachine {
         may
     }
 
-    /// Makes those of the queues unfinished that have something to deliver or to drop. It depends only on persisted state, so a
+    /// Makes those of the queues unfinished that have something to deliver, to drop or to replace. It depends only on persisted state, so a
     /// restore finds the same queues.
     pub(crate) fn keep_unfinished(&mut self, mut queues: BTreeSet<QueueId>) {
-        queues.retain(|id| self.has_unassigned(*id) || self.first_excess(*id).is_some());
+        queues.retain(|id| {
+            let is_replacing = self.queues.get(id).is_some_and(Queue::has_backlog_to_replace);
+            is_replacing || self.has_unassigned(*id) || self.first_excess(*id).is_some()
+        });
         self.unfinished = queues;
     }
 
@@ -312,19 +322,26 @@ impl StateMachine {
     }
 
     /// The first message that can be leased. Expired messages ahead of it are removed here if their deadline has not
-    /// been processed yet. If they exceed the limit of one entry, nothing is leased until a later entry removes the
-    /// rest.
+    /// been processed yet, and so are duplicates that were to be passed on. If they exceed the limit of one entry, nothing is
+    /// leased until a later entry removes the rest.
     fn first_ready(&mut self, queue: QueueId, allowed: Allowed) -> Option<u64> {
         loop {
             let position = self.existing_queue(queue).next_within(allowed)?;
-            if !self.is_expired(queue, position, self.record(queue, position)) {
+            let record = self.record(queue, position);
+            let is_expired = self.is_expired(queue, position, record);
+            if !is_expired && !record.is_duplicate_in_transit() {
                 return Some(position);
             }
             if self.ended_early >= limits::DUE_PER_ENTRY_MAX {
+                // No deadline stands for a duplicate.
+                self.unfinished.extend((!is_expired).then_some(queue));
                 return None;
             }
             self.ended_early += 1;
-            self.expire(queue, position);
+            match is_expired {
+                true => self.expire(queue, position),
+                false => self.remove(queue, position, RemovalReason::Dropped),
+            }
         }
     }
 

@@ -43,6 +43,9 @@ impl StateMachine {
     /// Executes a validated verdict on a current lease.
     pub(crate) fn carry_out_verdict(&mut self, queue: QueueId, position: u64, verdict: &Verdict) -> Settled {
         self.note_settlement(queue, position, verdict);
+        if self.counts_leases_as_use(queue) {
+            self.note_use(queue);
+        }
         if mutant!("link-credit-returned")
             && !matches!(verdict, Verdict::Extend { .. } | Verdict::Annotate(_))
         {
@@ -55,9 +58,17 @@ impl StateMachine {
                 self.fail(queue, position, Returned::Nacked, reason, *delay);
             }
             Verdict::Release => self.put_back(queue, position, Returned::Released, Millis(0)),
-            Verdict::DeadLetter { reason } => {
+            Verdict::DeadLetter { reason } | Verdict::Reject { reason } => {
                 self.change(queue, position, |record| record.failed(reason));
-                self.dead_letter(queue, position, DeadReason::Rejected, &mut Evictions::default());
+                let stays = matches!(verdict, Verdict::DeadLetter { .. })
+                    && !self.existing_queue(queue).head.settings.sends_dead_letters()
+                    && !self.rules.has(OldRule::DeadLetterVerdictDiscards);
+                match stays {
+                    true => self.die(queue, position, DeadReason::Rejected, false),
+                    false => {
+                        self.dead_letter(queue, position, DeadReason::Rejected, &mut Evictions::default())
+                    }
+                }
             }
             Verdict::Extend { lease } => {
                 leased_until = Some(self.extend(queue, position, *lease));
@@ -135,7 +146,7 @@ impl Verdict {
     /// Cuts a reason that is too long in its middle. A stack trace names its error at one end or the other.
     #[must_use]
     pub fn shortened(mut self) -> Self {
-        if let Self::Nack { reason, .. } | Self::DeadLetter { reason } = &mut self
+        if let Self::Nack { reason, .. } | Self::DeadLetter { reason } | Self::Reject { reason } = &mut self
             && reason.len() > REASON_BYTES_MAX
         {
             let half = (REASON_BYTES_MAX - ELLIPSIS.len()) / 2;
@@ -156,7 +167,7 @@ impl Verdict {
                 check_span("delay_ms", delay.unwrap_or_default())?;
                 check_reason(reason)
             }
-            Self::DeadLetter { reason } => check_reason(reason),
+            Self::DeadLetter { reason } | Self::Reject { reason } => check_reason(reason),
             Self::Extend { lease } => check_lease("lease_ms", *lease),
             Self::Annotate(annotations) => check_annotations(annotations),
         }

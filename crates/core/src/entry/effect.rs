@@ -84,6 +84,14 @@ pub struct Leased {
     pub dead_letter: Option<DeadLetter>,
 }
 
+impl Leased {
+    /// Tells the message from one with the same id in another log. It is cluster time, which a correction of the clocks leaves alone.
+    #[must_use]
+    pub fn publish_stamp(&self) -> u64 {
+        self.published_at.0
+    }
+}
+
 /// Why and where from a message was dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeadLetter {

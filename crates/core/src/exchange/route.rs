@@ -49,6 +49,18 @@ pub(crate) struct Routed {
     pub(crate) missing: Vec<Destination>,
     /// Set by the caller: the message stops in the first [delay queue](super::delay) on each path.
     is_delayed: bool,
+    /// A limit on `steps`, in place of the one for each message.
+    steps_max: Option<usize>,
+}
+
+impl Routed {
+    /// For routes that are cut short when they have taken this many steps together.
+    pub(crate) fn within(steps_max: usize) -> Self {
+        Self {
+            steps_max: Some(steps_max),
+            ..Self::default()
+        }
+    }
 }
 
 impl StateMachine {
@@ -68,7 +80,7 @@ impl StateMachine {
         let mut ahead = vec![exchange];
         let steps_max = match self.rules.has(OldRule::RouteStepsUnlimited) {
             true => usize::MAX,
-            false => routed.steps + ROUTE_STEPS_MAX,
+            false => routed.steps_max.unwrap_or(routed.steps + ROUTE_STEPS_MAX),
         };
         while let Some(id) = ahead.pop() {
             let exchange = self.exchanges.existing(id);

@@ -196,5 +196,31 @@ old_rules! {
         ReadersWithoutOwners,
         /// The record of the set-up has no room beyond the limit on global parameters.
         SetupRecordWithinLimit,
+        /// A dedup id is compared as a whole, so a retry, a repeated request and a key of the plugin are ids like any other.
+        DedupIdsWithoutMarks,
+        /// An id that is a key for one target of a message is a duplicate for the others, and for the exchange.
+        KeysAreDuplicatesElsewhere,
+        /// A queue with a TTL drops duplicates on their way, and its dead letters neither replace nor are deduplicated.
+        DedupOnTheWay,
+        /// The message that arrives last replaces the others, even if it is older.
+        ArrivalOrderReplaces,
+        /// One entry replaces all waiting messages with a dedup id.
+        BacklogReplacedAtOnce,
+        /// A queue with `discard_dead_letters` drops a dead letter whose target is missing or has no route for it.
+        UnroutableLettersDropped,
+        /// A queue with `discard_dead_letters` drops a message that its holder has dead-lettered, as it does a rejected one.
+        DeadLetterVerdictDiscards,
+        /// A new queue has no backoff by default, and RabbitMQ's default overflow also holds for `max_length` and `max_bytes`.
+        LosingDefaults,
+        /// A purge of the ready messages also empties the history.
+        PurgeErasesHistory,
+        /// Only the highest policy of each kind applies.
+        OnePolicyOfEachKind,
+        /// One vhost may take all names of readers.
+        ReaderNamesUnshared,
+        /// A queue is idle while a worker holds the lease of a lease call.
+        IdleWhileLeased,
+        /// A history that gets its first message after a recovery uses the offsets of the lost one.
+        HistoryBeginsAtZero,
     }
 }

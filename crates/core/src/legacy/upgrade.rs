@@ -1,5 +1,7 @@
 //! Converts the state when an upgrade ends old rules. One upgrade may pass several versions.
 
+use std::sync::Arc;
+
 use super::OldRule;
 use crate::delivery::poison::Suspect;
 use crate::ids::QueueId;
@@ -27,7 +29,20 @@ impl StateMachine {
         if ends(OldRule::IsolationUnbounded) {
             self.convert_isolated();
         }
+        if ends(OldRule::LosingDefaults) && self.shard_role.is_none() {
+            self.imply_overflows();
+        }
         self.assign_dirty_queues();
+    }
+
+    /// A limit that is set from now on rejects. A queue that already has one keeps its overflow.
+    fn imply_overflows(&mut self) {
+        for id in Vec::from_iter(self.queues.keys().copied()) {
+            let settings = &mut self.existing_queue_mut(id).head.settings;
+            if settings.declared().has_default_overflow_of_amqp() && !settings.has_length_limit() {
+                Arc::make_mut(settings).has_implied_overflow = Some(());
+            }
+        }
     }
 
     /// Computes the deadlines of streams again, and what their policies do to their retention.

@@ -68,11 +68,12 @@ pub fn check(broker: &StateMachine) -> Vec<Violation> {
             .all(|pending_delete| pending_delete.records.first_position().is_some()),
         || "a pending delete is empty".into(),
     );
-    let mut streams = broker.streams_with_named_readers();
-    checker.ensure(
-        broker.readers.is_consistent() && streams.all(|id| broker.queues.contains_key(&id)),
-        || "named readers are miscounted, or their stream is gone".into(),
-    );
+    checker.ensure(broker.in_transit == broker.recount_in_transit(), || {
+        "the keys in transit are not those of the messages".into()
+    });
+    checker.ensure(broker.has_consistent_readers(), || {
+        "named readers are miscounted, or their stream is gone".into()
+    });
     checker.ensure(broker.effects.is_empty(), || {
         "effects are left from an entry".into()
     });
@@ -288,9 +289,10 @@ impl Checker<'_> {
                 queue.order
             )
         });
-        self.ensure(queue.dedup.is_consistent(), || {
-            format!("queue {name}: dedup ids are not found where they are remembered")
-        });
+        self.ensure(
+            queue.dedup.is_consistent() && queue.newest.is_consistent(),
+            || format!("queue {name}: dedup ids are not found where they are remembered"),
+        );
         let groups = queue.recounted_groups();
         self.ensure(groups == queue.groups, || {
             format!(

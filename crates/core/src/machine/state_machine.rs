@@ -29,6 +29,7 @@ use crate::machine::hash::RollingHash;
 use crate::machine::requests::{Admission, Executed, Requests};
 use crate::message::contents::{MovedContents, SharedContents};
 use crate::message::dead_letter::Ceilings;
+use crate::message::dedup::KeysInTransit;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement::{FormerOwners, Moves, PlacementIndex, Placements, ShardRole, TtlExtensions};
 use crate::policy::PolicyTable;
@@ -97,6 +98,8 @@ pub struct StateMachine {
     pub(crate) exchanges: Exchanges,
     /// Index.
     pub(crate) shared: SharedContents,
+    /// Index.
+    pub(crate) in_transit: KeysInTransit,
     pub(crate) moved_contents: MovedContents,
     pub(crate) sessions: Sessions,
     pub(crate) nodes: BTreeMap<NodeId, Incarnation>,
@@ -153,7 +156,7 @@ pub struct StateMachine {
     /// Changes of `usage.bytes`, other than by publishes, since the current entry [measured](Self::measure_quotas) them.
     /// None between entries.
     pub(crate) ignored_by_quotas: Option<Sums>,
-    /// Expired messages that assignment removed in the current entry before their deadline was processed.
+    /// The duplicates, and the expired messages whose deadline was not processed yet, that assignment has removed in the current entry.
     pub(crate) ended_early: usize,
     /// The work of assignment in the current entry, in deliveries.
     pub(crate) assigned: usize,

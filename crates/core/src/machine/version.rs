@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::Command;
+use crate::command::{Command, Verdict};
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -62,6 +62,17 @@ impl fmt::Display for MachineVersion {
     newest = MachineVersion::NEWEST
 )]
 pub struct UnsupportedVersion(pub MachineVersion);
+
+impl Verdict {
+    /// RabbitMQ's rejection without a requeue, as the version in force has it.
+    #[must_use]
+    pub fn rejection(in_force: MachineVersion, reason: String) -> Self {
+        match in_force < MachineVersion::V7 {
+            true => Self::DeadLetter { reason },
+            false => Self::Reject { reason },
+        }
+    }
+}
 
 impl Command {
     /// The command that stands in for this one while an older version is in force: the one that an earlier release

@@ -219,7 +219,10 @@ impl StateMachine {
         let (objects, dedup_ids) = match node {
             Node::Queue(id) => self.queues.get(&id).map_or((0, 0), |queue| {
                 let objects = queue.consumers.len() + queue.order.leased.len() + queue.buckets.count();
-                (objects, queue.lookup.dedup_ids() + queue.dedup.ids())
+                (
+                    objects,
+                    queue.lookup.dedup_ids() + queue.dedup.ids() + queue.newest.len(),
+                )
             }),
             Node::Exchange(id) => (self.exchanges.by_id.get(&id))
                 .map_or((0, 0), |exchange| (exchange.bindings.len(), exchange.dedup.ids())),

@@ -147,6 +147,9 @@ impl StateMachine {
         *from.head.totals.of_mut(removal) += 1;
         from.dedup.left(queue, &record, removal);
         self.exchanges.message_left(queue, &record, removal);
+        if removal != RemovalReason::Replaced {
+            self.remember_newest(queue, &record);
+        }
         self.emit_event(queue, record.id, left);
         record
     }
@@ -175,6 +178,7 @@ impl StateMachine {
             return position;
         }
         self.count_bytes(id, Tally::of(&record).bytes.cast_signed());
+        self.in_transit.add(&record);
         let queue = self.existing_queue_mut(id);
         record.group = queue.join_group(group);
         let has_arrived = record.arrived().is_some();
@@ -215,6 +219,7 @@ impl StateMachine {
         self.unindex_record(id, position);
         let record = self.existing_queue_mut(id).remove(position);
         self.count_bytes(id, -Tally::of(&record).bytes.cast_signed());
+        self.in_transit.remove(&record);
         record
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct Redrive {
     state: State,
     failures: u16,
     grants: u32,
-    dead_letter: Option<DeadLetter>,
+    dead_letter: Option<Box<DeadLetter>>,
     first_error: String,
     deaths: Vec<QueueId>,
 }
@@ -143,12 +143,15 @@ impl StateMachine {
     }
 
     fn select(&self, queue: QueueId, selector: &Selector) -> Result<u64, Rejection> {
-        if let Selector::DedupId(dedup_id) = selector {
-            check_label("dedup_id", dedup_id)?;
-        }
-        let queue = self.existing_queue(queue);
-        queue.find(selector).ok_or_else(|| Rejection::MessageNotFound {
-            queue: queue.head.name.clone(),
+        let position = match selector {
+            Selector::DedupId(dedup_id) => {
+                check_label("dedup_id", dedup_id)?;
+                self.last_with_dedup_id(queue, dedup_id)
+            }
+            _ => self.existing_queue(queue).find(selector),
+        };
+        position.ok_or_else(|| Rejection::MessageNotFound {
+            queue: self.existing_queue(queue).head.name.clone(),
             message: selector.clone(),
         })
     }
@@ -407,7 +410,7 @@ impl Record {
 
     /// Discards the undo state when the message is dead-lettered again.
     pub(crate) fn forget_redrive(&mut self) {
-        if let Some(extra) = &mut self.extra {
+        if let Some(extra) = self.existing_extra_mut() {
             extra.redrive = None;
         }
     }

@@ -15,12 +15,13 @@ use crate::effect::DeadReason;
 use crate::event::{Change, Event};
 use crate::exchange::{ExchangeId, Flow, NO_HEADERS, Routed, check_header_bytes, check_routing_key};
 use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
-use crate::legacy::OldRule;
+use crate::legacy::{OldRule, Rules};
 use crate::limits;
 use crate::machine::state_machine::StateMachine;
 use crate::message::contents::ContentRef;
 use crate::message::dead_letter::{Fields, RoutingInfo};
 use crate::message::dedup::DedupHits;
+use crate::message::dedup::id::{DedupId, dedup_id_without_marks};
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Replacement, Reply};
 use crate::queue::capacity::{Evictions, Reservations};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
@@ -107,6 +108,20 @@ impl StateMachine {
     ) -> Result<Vec<QueueId>, Rejection> {
         let plan = self.route_publish(publish, first, contents, &mut Reservations::default())?;
         Ok(plan.needs().map(|(queue, _)| queue).collect())
+    }
+
+    /// The queues whose bytes a publish would raise. A duplicate, a cancel and a replacement of at least its size raise none, nor
+    /// does any message in a stream at its limit. Empty if the publish would be refused.
+    #[must_use]
+    pub fn queues_grown_by(&self, publish: &Publish, contents: &[u32]) -> Vec<&QueueName> {
+        let plan = self.route_publish(publish, 0, contents, &mut Reservations::default());
+        let needs = plan
+            .iter()
+            .flat_map(Plan::needs)
+            .filter(|(_, more)| more.bytes > 0);
+        let queues = needs.map(|(queue, _)| self.existing_queue(queue));
+        let growing = queues.filter(|queue| queue.stream_room() != Some(0));
+        growing.map(|queue| &queue.head.name).collect()
     }
 
     /// See [`Command::Offer`](crate::command::Command::Offer).
@@ -336,7 +351,10 @@ impl StateMachine {
         for place in &plan.unroutable {
             let fields = plan.messages[*place as usize].routing_fields.as_deref();
             let (routing_key, dedup_id) = fields.map_or_else(Default::default, |fields| {
-                (fields.routing_key.clone(), fields.dedup_id.clone())
+                (
+                    fields.routing_key.clone(),
+                    dedup_id_without_marks(&fields.dedup_id).to_owned(),
+                )
             });
             self.events.push(Event {
                 message: plan.id(self.index, *place),
@@ -381,6 +399,9 @@ impl StateMachine {
         for place in places {
             let message = &plan.messages[place as usize];
             let mut record = self.new_record(queue, plan, place);
+            if !overflows {
+                self.note_publish(queue, &mut record, plan, place);
+            }
             if replacing.is_some() && message.is_cancel() {
                 copies.note_replaced(place, self.apply_cancel(queue, &record));
                 continue;
@@ -389,10 +410,7 @@ impl StateMachine {
                 replacing.map(|_| self.make_room_for(queue, &mut record, message.group(), evictions));
             copies.note_replaced(place, predecessors.as_ref().and_then(|found| found.newest));
             let is_hurried = replacing.is_some() && self.limit_delay(queue, &mut record, message.ttl);
-            if message.is_cancel()
-                && !self.rules.has(OldRule::DelayQueueForgetsCancels)
-                && self.existing_queue(queue).head.settings.is_delay_queue()
-            {
+            if message.is_cancel() && self.passes_cancels_on(queue) {
                 record.succession_mut().is_cancel = true;
             }
             if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
@@ -415,9 +433,6 @@ impl StateMachine {
                     copies.pinned.push(record.content());
                 }
             }
-            if !overflows {
-                self.remember_in_queue(queue, &record, message);
-            }
             let published = Change::Published {
                 exchange: plan.exchange.cloned(),
                 delayed_until: match record.state {
@@ -426,10 +441,13 @@ impl StateMachine {
                     }
                     _ => None,
                 },
-                dedup_id: record.dedup_id().map_or_default(ToString::to_string),
+                dedup_id: record.published_dedup_id().to_owned(),
             };
             self.emit_event(queue, record.id, published);
-            let position = self.insert_successor(queue, record, message.group(), predecessors.as_ref());
+            let Some(position) = self.insert_successor(queue, record, message.group(), predecessors.as_ref())
+            else {
+                continue;
+            };
             if plan.replay.is_some_and(|(source, _)| source == queue) {
                 self.mark_replayed(queue, position);
             }
@@ -500,10 +518,9 @@ impl StateMachine {
             check_label("group", message.group())?;
             check_span("delay_ms", message.delay)?;
             check_span("ttl_ms", message.ttl)?;
-            message
-                .routing_fields
-                .as_deref()
-                .map_or(Ok(()), |fields| check_routing_fields(fields, header_bytes_max))?;
+            message.routing_fields.as_deref().map_or(Ok(()), |fields| {
+                check_routing_fields(fields, header_bytes_max, self.rules)
+            })?;
             self.check_deliver_at(message.deliver_at)?;
         }
         if let Some(bytes) = contents.iter().find(|bytes| **bytes > content_bytes_max) {
@@ -526,8 +543,14 @@ fn check_extra_keys(keys: &[String]) -> Result<(), Rejection> {
         .try_for_each(|key| check_routing_key("routing_key", key))
 }
 
-fn check_routing_fields(routing_fields: &RoutingFields, header_bytes_max: usize) -> Result<(), Rejection> {
-    check_label("dedup_id", &routing_fields.dedup_id)?;
+fn check_routing_fields(
+    routing_fields: &RoutingFields,
+    header_bytes_max: usize,
+    rules: Rules,
+) -> Result<(), Rejection> {
+    let DedupId { text, key, .. } = DedupId::under(rules, &routing_fields.dedup_id);
+    let has_long_marks = text.len() - key.len() > limits::DEDUP_MARKS_BYTES_MAX;
+    check_label("dedup_id", if has_long_marks { text } else { key })?;
     check_routing_key("routing_key", &routing_fields.routing_key)?;
     let headers = routing_fields.headers.iter();
     check_header_bytes(
@@ -606,10 +629,10 @@ impl Plan<'_> {
     }
 
     /// What is kept of a message's labels.
-    fn extra(&self, message: &NewMessage) -> Option<Box<Extra>> {
+    fn extra(&self, message: &NewMessage) -> Option<Arc<Extra>> {
         let dedup_id = Some(message.dedup_id()?.into());
         let exchange = self.dedup_hits.exchange.and(self.exchange).cloned();
-        Some(Box::new(Extra {
+        Some(Arc::new(Extra {
             dedup_id,
             exchange,
             ..Extra::default()

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::{Command, Publish, Settlement, Verdict};
+use crate::command::{Publish, Settlement, Verdict};
 use crate::ids::QueueId;
 use crate::legacy::{OldRule, Rules};
 use crate::limits::{
@@ -29,20 +29,6 @@ struct Planned<'a> {
 }
 
 impl StateMachine {
-    /// The rejection that a transaction would get for these of its settlements, each with its number in the transaction.
-    /// None also if one of them must wait for a move, because its lease may then be in another group.
-    #[must_use]
-    pub fn refusal_of_settlements(&self, numbered: &[(usize, Settlement)]) -> Option<Rejection> {
-        let settlements = numbered
-            .iter()
-            .map(|(_, settlement)| settlement.clone())
-            .collect();
-        self.check_command_not_moving(&Command::Settle { settlements })
-            .ok()?;
-        let numbered = numbered.iter().map(|(number, settlement)| (*number, settlement));
-        self.plan_settlements(numbered, &mut Planned::default()).err()
-    }
-
     pub(crate) fn transact(
         &mut self,
         settlements: &[Settlement],
@@ -56,7 +42,7 @@ impl StateMachine {
             publishes: Vec::with_capacity(publishes.len()),
             reservations: Reservations::default(),
         };
-        self.plan_settlements(settlements.iter().enumerate(), &mut planned)?;
+        self.plan_settlements(settlements, &mut planned)?;
         self.plan_publishes(publishes, contents, &mut planned)?;
         let (settled, published) = self.do_all(planned);
         Ok(Reply::Transacted { settled, published })
@@ -64,11 +50,11 @@ impl StateMachine {
 
     fn plan_settlements<'a>(
         &self,
-        numbered: impl Iterator<Item = (usize, &'a Settlement)>,
+        settlements: &'a [Settlement],
         planned: &mut Planned<'a>,
     ) -> Result<(), Rejection> {
         let mut named = BTreeMap::new();
-        for (number, Settlement { token, verdict }) in numbered {
+        for (number, Settlement { token, verdict }) in settlements.iter().enumerate() {
             let refused = |cause| refused(format!("settlement {number}"), cause);
             let (queue, position) = self.current(*token).map_err(refused)?;
             verdict.check().map_err(refused)?;
@@ -86,8 +72,10 @@ impl StateMachine {
                 *freed = freed.plus(tally);
                 self.reserve_for_quotas(&mut planned.reservations, queue, -tally.bytes.cast_signed());
             }
-            if matches!(verdict, Verdict::Ack | Verdict::DeadLetter { .. })
-                && self.existing_queue(queue).head.settings.dedup_header.is_some()
+            if matches!(
+                verdict,
+                Verdict::Ack | Verdict::DeadLetter { .. } | Verdict::Reject { .. }
+            ) && self.existing_queue(queue).head.settings.dedup_header.is_some()
             {
                 planned.reservations.pending_ids.leaving.insert((queue, position));
             }

@@ -154,6 +154,7 @@ impl StateMachine {
                 placement: None,
                 placed_by: None,
                 overrides: None,
+                further_policies: None,
                 declared_arguments: None,
                 ..settings.clone()
             };
@@ -208,6 +209,9 @@ impl StateMachine {
             overrides: None,
             declared_arguments: None,
             keys_kept_from: None,
+            has_implied_overflow: settings.is_overflow_implied().then_some(()),
+            has_implied_backoff: None,
+            further_policies: None,
             ..settings.clone()
         }
     }

@@ -71,7 +71,7 @@ fn divide(settings: &Settings, uses: &[PartitionUse]) -> Division {
     let next_rates = next_shares(EQUAL_RATE * uses.len() as u32, &rates);
     let next_leases = next_shares(uses.iter().map(|it| it.leased_part).sum(), &leases);
 
-    let rejects = settings.limits_length() && settings.overflow == Overflow::Reject;
+    let rejects = settings.limits_length() && settings.length_overflow() == Overflow::Reject;
     let (mut first, mut raised) = (Vec::new(), Vec::new());
     for (place, it) in uses.iter().enumerate() {
         let (rate, leased) = (rates[place].share, leases[place].share);
@@ -148,10 +148,11 @@ impl Excess {
     pub fn of(settings: &Settings, uses: &[PartitionUse]) -> Option<Self> {
         let (live, ready) = live_and_ready(uses);
         let above = |held: u64, limit: Option<u64>| limit.map_or(0, |limit| held.saturating_sub(limit));
-        let nonzero = |limit| Some(limit).filter(|limit| *limit != 0);
+        let drops = settings.length_overflow() == Overflow::DropHead;
+        let dropping = |limit| Some(limit).filter(|limit| *limit != 0 && drops);
         let excess = Tally::new(
-            above(live.count, nonzero(settings.length_max)).max(above(ready.count, settings.ready_max)),
-            above(live.bytes, nonzero(settings.bytes_max)).max(above(ready.bytes, settings.ready_bytes_max)),
+            above(live.count, dropping(settings.length_max)).max(above(ready.count, settings.ready_max)),
+            above(live.bytes, dropping(settings.bytes_max)).max(above(ready.bytes, settings.ready_bytes_max)),
         );
         (settings.overflow == Overflow::DropHead && excess != Tally::default()).then_some(Self(excess))
     }

@@ -3,6 +3,8 @@
 //! A placement is chosen by the first declare, and only a [move](super::moves) changes it. [Links](super::links) stay within one
 //! placement. What several partitions could only approximate is refused.
 
+use std::cmp::Reverse;
+
 use super::links::Link;
 use super::{PlacedBy, ROOT};
 use crate::command::{Binding, DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, Settings};
@@ -264,6 +266,6 @@ pub(crate) fn check_unchanged(
 }
 
 fn by_policy(policies: &Policies, of: fn(&Policy) -> &Option<PlacementName>) -> Option<PlacementName> {
-    let mut policies = policies.operator.iter().chain(&policies.regular);
-    policies.find_map(|policy| of(policy).clone())
+    let placing = policies.iter().filter(|policy| of(policy).is_some());
+    of(placing.min_by_key(|policy| (Reverse(policy.id.kind), policy.rank()))?).clone()
 }

@@ -309,6 +309,9 @@ impl StateMachine {
         self.change_queue_window(id, |queue| window = std::mem::take(&mut queue.dedup));
         self.garbage
             .extend((window.ids() > 0).then(|| Box::new(window) as Garbage));
+        let newest = std::mem::take(&mut self.existing_queue_mut(id).newest);
+        self.garbage
+            .extend((newest.len() > 0).then(|| Box::new(newest) as Garbage));
         self.ttl_extensions.remove(&id);
         self.stop_awaiting_consumers(id);
         self.end_suspects_wait(id);

@@ -82,6 +82,14 @@ impl PartitionUse {
     }
 }
 
+impl PartitionUse {
+    /// Whether a message of the partition is leased.
+    #[must_use]
+    pub fn has_leases(&self) -> bool {
+        self.leased > 0
+    }
+}
+
 impl Settings {
     /// Whether it has a limit that several partitions share.
     pub(super) fn has_shared_limit(&self) -> bool {
@@ -127,7 +135,7 @@ impl Settings {
     /// What the other partitions hold, if that counts against the limits here.
     pub(crate) fn use_of_other_partitions(&self) -> Share {
         self.share
-            .filter(|_| self.overflow == Overflow::Reject)
+            .filter(|_| self.length_overflow() == Overflow::Reject)
             .unwrap_or_default()
     }
 

@@ -149,7 +149,7 @@ impl<'a> QueueProbe<'a> {
         let is_taken_at_once =
             self.0.tallies.ready.count == 0 && self.has_recipients() && self.0.may_deliver();
         let passes_ready_limit = !is_taken_at_once && self.0.ready_limit_passed_by(more).is_some();
-        self.settings().overflow == Overflow::DropHead && (self.0.lacks_capacity(more) || passes_ready_limit)
+        self.drops_for(more, passes_ready_limit)
     }
 
     /// In the root: whether the partitions of a placed queue, with these counts together, drop a message for a new one.
@@ -167,8 +167,12 @@ impl<'a> QueueProbe<'a> {
         };
         let passes_ready_limit =
             counts.ready > 0 && self.0.ready_limit_passed_by(one_more(counts.ready)).is_some();
-        self.settings().overflow == Overflow::DropHead
-            && (self.0.lacks_capacity(one_more(live)) || passes_ready_limit)
+        self.drops_for(one_more(live), passes_ready_limit)
+    }
+
+    fn drops_for(self, more: Tally, passes_ready_limit: bool) -> bool {
+        self.settings().length_overflow() == Overflow::DropHead && self.0.lacks_capacity(more)
+            || self.settings().overflow == Overflow::DropHead && passes_ready_limit
     }
 
     fn average_message(self) -> Option<Tally> {

@@ -410,7 +410,7 @@ impl StateMachine {
             ("bindings", bindings, limits::BINDINGS_MAX),
             ("schedules", schedules, limits::SCHEDULES_MAX),
             ("policies", policies, limits::POLICIES_MAX),
-            ("named readers", self.readers.count, limits::NAMED_READERS_MAX),
+            ("named readers", self.readers.count, self.readers.limit()),
             ("sessions", self.sessions.by_id.len(), limits::SESSIONS_MAX),
             (
                 "waiting lease calls",

@@ -101,7 +101,7 @@ impl StateMachine {
     /// lowered limits shrinks by at most [`EXCESS_DROPPED_MAX`] messages at a time.
     pub(crate) fn evict_to_fit(&mut self, queue: QueueId, more: Tally, evictions: &mut Evictions) {
         let held = self.existing_queue(queue);
-        if held.head.settings.overflow != Overflow::DropHead || !held.lacks_capacity(more) {
+        if held.head.settings.length_overflow() != Overflow::DropHead || !held.lacks_capacity(more) {
             return;
         }
         evictions.queues.push(queue);

@@ -2,7 +2,8 @@
 //!
 //! - A queue with an `owner` is deleted when that session ends.
 //! - An `auto_delete` queue is deleted by the entry after the one in which its last consumer left.
-//! - A queue with an `idle_ttl` is deleted when it has had no consumer, declare, update or lease for that long.
+//! - A queue with an `idle_ttl` is deleted when it has had no consumer, declare, update or lease call for that long.
+//!   Unless an AMQP client has declared it, a lease is a use until it ends.
 //! - An `auto_delete` exchange is deleted when the last binding from it is removed.
 //!
 //! An outage deletes no durable queue: a consumer that is interrupted does not trigger
@@ -12,18 +13,43 @@
 
 use std::collections::BTreeSet;
 
+use crate::command::Settings;
 use crate::delivery::session::Ending;
 use crate::exchange::Node;
-use crate::ids::{Millis, QueueId, SessionId, ShardId, Timestamp};
+use crate::ids::{Millis, QueueId, QueueName, SessionId, ShardId, Timestamp};
 use crate::legacy::OldRule;
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
+
+impl Settings {
+    /// Whether the queue has an idle time, which does not run while a worker holds a message. In RabbitMQ it does.
+    #[inline]
+    fn is_used_while_leased(&self) -> bool {
+        self.idle_ttl != Millis(0) && !self.auto_delete && !self.dead_letter_history
+    }
+}
 
 impl StateMachine {
     /// Whether a session has exclusive queues.
     #[must_use]
     pub fn owns_queues(&self, session: SessionId) -> bool {
         self.sessions.get(session).is_ok_and(|it| !it.owned.is_empty())
+    }
+
+    /// In the root: the placed queues that a lease would keep, and that have less than half their idle time left, or less than
+    /// `margin`. Walks through all queues.
+    pub fn placed_queues_near_expiry(
+        &self,
+        now: Timestamp,
+        margin: Millis,
+    ) -> impl Iterator<Item = (QueueId, &QueueName)> {
+        let heads = self.queues.values().map(|queue| &queue.head);
+        let placed =
+            heads.filter(|head| head.settings.placement.is_some() && self.counts_leases_as_use(head.id));
+        placed.filter_map(move |head| {
+            let left = head.expires_at?.since(now);
+            (left < margin.max(Millis(head.settings.idle_ttl.0 / 2))).then_some((head.id, &head.name))
+        })
     }
 
     /// A client has used a queue, so its idle time starts again.
@@ -44,6 +70,7 @@ impl StateMachine {
     pub(crate) fn queue_due(&mut self, id: QueueId) {
         // Without consumers, the recipients are lease calls.
         if self.counts_waits_as_use(id) && !self.existing_queue(id).recipients.is_empty()
+            || self.counts_leases_as_use(id) && self.existing_queue(id).tallies.leased.count > 0
             || self.is_in_outage(id)
         {
             self.note_use(id);
@@ -58,6 +85,12 @@ impl StateMachine {
             return false;
         }
         !self.existing_queue(id).head.settings.auto_delete
+    }
+
+    #[inline]
+    pub(crate) fn counts_leases_as_use(&self, id: QueueId) -> bool {
+        self.existing_queue(id).head.settings.is_used_while_leased()
+            && !self.rules.has(OldRule::IdleWhileLeased)
     }
 
     pub(crate) fn last_consumer_left(&mut self, id: QueueId, ending: Ending) {

@@ -5,6 +5,8 @@
 //! (dead-lettered, moved, or in the position of a replaced message) have their own index, and so do messages with a dedup id.
 
 use std::collections::BTreeSet;
+use std::collections::btree_set::Range;
+use std::iter::Map;
 use std::sync::Arc;
 
 use super::Queue;
@@ -12,6 +14,11 @@ use super::pages::Pages;
 use super::record::Record;
 use crate::command::Selector;
 use crate::ids::MessageId;
+use crate::message::dedup::id::{OWN_MARK, PLUGIN_MARK};
+use crate::placement::ATTEMPT_SEPARATOR;
+
+/// Most messages with one dedup id and different marks that are compared to find the last.
+const MARKED_COMPARED_MAX: usize = 16;
 
 /// An index of the messages that the binary search by id cannot find, and of dedup ids.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,9 +29,14 @@ pub(crate) struct Lookup {
     replaceable: DedupIds,
     /// The others with a dedup id. They are apart, so that no publish walks through the dead messages with its id.
     irreplaceable: DedupIds,
+    /// How many of those ids have [marks](crate::message::dedup::id).
+    marked: usize,
 }
 
-type DedupIds = BTreeSet<(Arc<str>, MessageId, u64)>;
+type DedupIds = BTreeSet<Indexed>;
+type Indexed = (Arc<str>, MessageId, u64);
+/// Messages and their positions.
+type Found<'a> = Map<Range<'a, Indexed>, fn(&Indexed) -> (MessageId, u64)>;
 
 impl Lookup {
     /// A record entered the queue.
@@ -41,6 +53,7 @@ impl Lookup {
                 false => &mut self.irreplaceable,
             };
             index.insert((Arc::clone(dedup_id), record.id, position));
+            self.marked += usize::from(record.published_dedup_id().len() < dedup_id.len());
         }
     }
 
@@ -55,6 +68,7 @@ impl Lookup {
             if !self.replaceable.remove(&key) {
                 self.irreplaceable.remove(&key);
             }
+            self.marked -= usize::from(record.published_dedup_id().len() < dedup_id.len());
         }
     }
 
@@ -63,9 +77,41 @@ impl Lookup {
         self.replaceable.len() + self.irreplaceable.len()
     }
 
-    /// The positions of the replaceable messages with a dedup id, in the order of their ids.
-    pub(crate) fn replaceable(&self, dedup_id: &Arc<str>) -> impl Iterator<Item = u64> {
-        with_dedup_id(&self.replaceable, dedup_id).map(|(_, position)| position)
+    /// The positions of the replaceable messages with a key: in the order of their ids, and then those with marks.
+    pub(crate) fn replaceable<'a>(
+        &'a self,
+        key: &str,
+        with_marks: bool,
+    ) -> impl Iterator<Item = u64> + use<'a> {
+        let marked = (with_marks && self.marked > 0).then(|| with_mark(&self.replaceable, key, OWN_MARK));
+        let found = with_dedup_id(&self.replaceable, key).chain(marked.into_iter().flatten());
+        found.map(|(_, position)| position)
+    }
+
+    /// Whether a message in any state has this dedup id, with or without marks.
+    pub(crate) fn has_key(&self, key: &str) -> bool {
+        self.last(key, true).is_some()
+    }
+
+    /// Where the message is that was published with a dedup id last. Of many with different marks, it may be another.
+    pub(crate) fn last(&self, dedup_id: &str, with_marks: bool) -> Option<u64> {
+        let last =
+            (self.ranges(dedup_id, with_marks)).flat_map(|found| found.rev().take(MARKED_COMPARED_MAX));
+        last.max().map(|(_, position)| position)
+    }
+
+    /// The parts of both indexes that have a dedup id.
+    fn ranges<'a>(&'a self, dedup_id: &'a str, with_marks: bool) -> impl Iterator<Item = Found<'a>> {
+        let marks: &[&str] = match with_marks && self.marked > 0 {
+            true => &[OWN_MARK, PLUGIN_MARK],
+            false => &[],
+        };
+        [&self.replaceable, &self.irreplaceable]
+            .into_iter()
+            .flat_map(move |index| {
+                let marked = marks.iter().map(move |mark| with_mark(index, dedup_id, mark));
+                std::iter::once(with_dedup_id(index, dedup_id)).chain(marked)
+            })
     }
 
     fn arrived(&self, id: MessageId) -> impl DoubleEndedIterator<Item = u64> {
@@ -74,15 +120,23 @@ impl Lookup {
     }
 }
 
-fn with_dedup_id<'a>(
-    index: &'a DedupIds,
-    dedup_id: &Arc<str>,
-) -> impl DoubleEndedIterator<Item = (MessageId, u64)> + use<'a> {
-    let first = (Arc::clone(dedup_id), MessageId { index: 0, number: 0 }, 0);
-    let last = (Arc::clone(dedup_id), MessageId::MAX, u64::MAX);
-    index
-        .range(first..=last)
-        .map(|(_, id, position)| (*id, *position))
+fn with_dedup_id<'a>(index: &'a DedupIds, dedup_id: &str) -> Found<'a> {
+    let dedup_id = Arc::<str>::from(dedup_id);
+    between(index, Arc::clone(&dedup_id), dedup_id)
+}
+
+fn with_mark<'a>(index: &'a DedupIds, key: &str, mark: &str) -> Found<'a> {
+    let prefix = [key, ATTEMPT_SEPARATOR, mark].concat();
+    between(
+        index,
+        prefix.as_str().into(),
+        format!("{prefix}{}", char::MAX).into(),
+    )
+}
+
+fn between(index: &DedupIds, first: Arc<str>, last: Arc<str>) -> Found<'_> {
+    let range = (first, MessageId { index: 0, number: 0 }, 0)..=(last, MessageId::MAX, u64::MAX);
+    index.range(range).map(|(_, id, position)| (*id, *position))
 }
 
 impl Queue {
@@ -90,7 +144,7 @@ impl Queue {
     pub(crate) fn find(&self, selector: &Selector) -> Option<u64> {
         match selector {
             Selector::Message(id) => self.with_id(*id).next_back(),
-            Selector::DedupId(dedup_id) => self.last_with_dedup_id(dedup_id),
+            Selector::DedupId(dedup_id) => self.lookup.last(dedup_id, true),
             Selector::Copy(copy) => {
                 let id = self.records.get(copy.position)?.id;
                 [copy.message, copy.message.as_moved()]
@@ -111,20 +165,9 @@ impl Queue {
     }
 
     /// Where the messages with a dedup id are.
-    pub(crate) fn with_dedup_id(&self, dedup_id: &str) -> impl Iterator<Item = u64> {
-        let found = self.by_dedup_id(dedup_id).into_iter().flatten();
+    pub(crate) fn with_dedup_id<'a>(&'a self, dedup_id: &'a str) -> impl Iterator<Item = u64> {
+        let found = self.lookup.ranges(dedup_id, true).flatten();
         found.map(|(_, position)| position)
-    }
-
-    /// Where the message is that was published with a dedup id last.
-    pub(crate) fn last_with_dedup_id(&self, dedup_id: &str) -> Option<u64> {
-        let last = (self.by_dedup_id(dedup_id).into_iter()).filter_map(|mut found| found.next_back());
-        last.max().map(|(_, position)| position)
-    }
-
-    fn by_dedup_id(&self, dedup_id: &str) -> [impl DoubleEndedIterator<Item = (MessageId, u64)>; 2] {
-        let dedup_id = dedup_id.into();
-        [&self.lookup.replaceable, &self.lookup.irreplaceable].map(|index| with_dedup_id(index, &dedup_id))
     }
 }
 
@@ -163,7 +206,7 @@ mod tests {
     fn record(index: u64, number: u32, arrived: Option<u64>) -> Record {
         Record {
             extra: arrived.map(|index| {
-                Box::new(Extra {
+                Arc::new(Extra {
                     arrived: Some(index),
                     ..Extra::default()
                 })

@@ -5,6 +5,7 @@
 
 mod backoff;
 pub(crate) mod capacity;
+mod defaults;
 pub(crate) mod due_times;
 mod groups;
 pub(crate) mod lifetime;
@@ -40,13 +41,13 @@ use crate::delivery::quantum::Burst;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits::IDLE_GROUPS_MAX;
 use crate::message::dead_letter::{Backlog, KeptFields, Retry, Unread};
-use crate::message::dedup::Window;
+use crate::message::dedup::{NewestByKey, Window};
 use crate::outcome::RemovalReason;
 use crate::placement::AwaitedConsumers;
 use crate::rate_limit::Bucket;
 use crate::stream::Stream;
 
-/// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `buckets`, `isolated`, `suspects_wait`,
+/// A queue. `head`, `records`, `due_times`, `delivery_times`, `fields`, `unread`, `dedup`, `newest`, `buckets`, `isolated`, `suspects_wait`,
 /// `awaited_consumers`, `stream`, the heads of groups and the full targets of its backlog are its state; the rest are
 /// indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
@@ -65,6 +66,8 @@ pub(crate) struct Queue {
     pub(crate) groups: Groups,
     /// The deduplication window.
     pub(crate) dedup: Window,
+    /// In a queue that replaces: the newest messages that have left it.
+    pub(crate) newest: NewestByKey,
     /// The [token buckets](crate::rate_limit) that are not full: its own at 0, and those of its groups by their numbers.
     pub(crate) buckets: Pages<Bucket>,
     /// Whether its settings [limit deliveries](Settings::limits_deliveries).
@@ -185,6 +188,7 @@ impl Queue {
             order: Order::default(),
             groups: Groups::default(),
             dedup: Window::default(),
+            newest: NewestByKey::default(),
             isolated: BTreeSet::new(),
             suspects_wait: None,
             lookup: Lookup::default(),
@@ -237,7 +241,7 @@ impl Queue {
         }
         let elsewhere = self.head.settings.use_of_other_partitions();
         let mut held = self.tallies.live().minus(freed).plus(elsewhere.live_elsewhere);
-        if self.head.settings.overflow == Overflow::DropHead {
+        if self.head.settings.length_overflow() == Overflow::DropHead {
             held = held.minus(self.tallies.ready);
         }
         if length_max != 0 && more.count > 0 && held.count + more.count > length_max {

@@ -72,10 +72,15 @@ impl StateMachine {
         let (removed, garbage) = queue.split_off(count, deleted);
         self.garbage.extend(garbage);
         let with_dedup_id = removed.iter().filter(|(_, record)| record.dedup_id().is_some());
+        let lost_ids = dedup_ids - queue.lookup.dedup_ids();
+        if !self.in_transit.is_empty() {
+            let records = removed.iter().filter(|(_, record)| record.dedup_id().is_some());
+            (records.take(lost_ids)).for_each(|(_, record)| self.in_transit.remove(record));
+        }
         // The windows of moved messages are discarded with them.
         let removed_ids = match is_moved && !self.rules.has(OldRule::MovedDedupIdsDeleted) {
             true => 0,
-            false => dedup_ids - queue.lookup.dedup_ids(),
+            false => lost_ids,
         };
         for (_, record) in with_dedup_id.take(removed_ids) {
             queue.dedup.left(id, record, RemovalReason::Deleted);

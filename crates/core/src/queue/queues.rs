@@ -10,6 +10,7 @@ use crate::ids::{ConsumerId, Millis, QueueId, QueueName, SessionId};
 use crate::legacy::OldRule;
 use crate::limits;
 use crate::machine::state_machine::StateMachine;
+use crate::message::dedup::NewestByKey;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement;
 use crate::policy::QueueType;
@@ -77,6 +78,9 @@ impl StateMachine {
         if !self.rules.has(OldRule::QueueTypeDerived) {
             settings.queue_type = by_default.or(Some(settings.type_of_queue()));
         }
+        if !self.rules.has(OldRule::LosingDefaults) {
+            settings.imply_defaults(patch);
+        }
         settings.offset_min = Some(first_offset(self.index)).filter(|it| *it > 0 && settings.is_stream());
         settings.check()?;
         settings.check_type()?;
@@ -142,6 +146,7 @@ impl StateMachine {
             placement: before.placement.clone(),
             ..before.declared().patched(patch)
         };
+        settings.adopt_named(patch);
         // A classic queue that a client declares again with `x-queue-type: quorum` becomes a quorum queue.
         if settings.two_priorities && settings.queue_type == Some(QueueType::Classic) {
             settings.queue_type = Some(QueueType::Quorum);
@@ -189,6 +194,9 @@ impl StateMachine {
             if settings.dedup_window == Millis(0) {
                 queue.dedup.clear();
             }
+            if !settings.replaces() {
+                queue.newest = NewestByKey::default();
+            }
             queue.set_settings(settings);
             queue.follow_offset_min();
         });
@@ -217,7 +225,7 @@ impl StateMachine {
     pub(crate) fn purge_queue(&mut self, name: &QueueName, states: PurgeStates) -> Outcome {
         let queue = self.queue_id(name)?;
         self.check_not_stream(queue, "which cannot be purged; trim it")?;
-        if states.ready {
+        if states.ready && self.rules.has(OldRule::PurgeErasesHistory) {
             self.discard_stream(queue);
         }
         let tallies = self.existing_queue(queue).tallies;
@@ -312,8 +320,8 @@ impl StateMachine {
         self.revisions.remove(&Node::Queue(id));
         self.count_queue(id, -1);
         self.unindex_node(Node::Queue(id));
+        self.readers.remove_stream(&self.queues[&id].head);
         self.queues.remove(&id);
-        self.readers.remove_stream(id);
         self.queues_with_unread.remove(&id);
         count
     }

@@ -12,7 +12,7 @@ use crate::ids::{ConsumerId, ExchangeName, MessageId, QueueId, SessionId, Timest
 use crate::message::annotations::Annotations;
 use crate::message::contents::ContentRef;
 use crate::message::dead_letter::RoutingInfo;
-use crate::message::dedup::Succession;
+use crate::message::dedup::{Succession, Transit};
 use crate::message::operate::Redrive;
 
 /// One message in one queue. Persisted in snapshots.
@@ -38,8 +38,8 @@ pub(crate) struct Record {
     /// [`expiry_of`](crate::StateMachine::expiry_of) adds.
     pub(crate) expires_at: Timestamp,
     pub(crate) state: State,
-    /// Boxed, because few messages have these fields.
-    pub(crate) extra: Option<Box<Extra>>,
+    /// Few messages have these fields. They are shared, so that copying a page for a snapshot does not copy them.
+    pub(crate) extra: Option<Arc<Extra>>,
 }
 
 /// The state of a message.
@@ -111,7 +111,7 @@ pub(crate) struct Extra {
     pub(crate) first_error: String,
     pub(crate) last_error: String,
     /// How it came into this queue, if as a dead letter.
-    pub(crate) dead_letter: Option<DeadLetter>,
+    pub(crate) dead_letter: Option<Box<DeadLetter>>,
     /// Every queue that it left as a dead letter, oldest first. A rejection in a queue with `dead_letter_history`
     /// clears it.
     pub(crate) deaths: Vec<QueueId>,
@@ -126,9 +126,13 @@ pub(crate) struct Extra {
     /// It was replayed from the history of its own queue, so its ack does not enter that history. Persisted by itself.
     #[serde(skip)]
     pub(crate) is_replayed: bool,
-    /// Set once it has [replaced](crate::message::dedup) a message, or has a successor. Persisted by itself.
+    /// Set once it has [replaced](crate::message::dedup) a message, or has a successor. It is not boxed, so that a replacement
+    /// takes no more memory than its predecessor. Persisted by itself.
     #[serde(skip)]
-    pub(crate) succession: Option<Box<Succession>>,
+    pub(crate) succession: Option<Succession>,
+    /// Set while it has a dedup id and waits for a delay to end. Persisted by itself.
+    #[serde(skip)]
+    pub(crate) transit: Option<Transit>,
     /// Never empty. The copies of a dead letter share them. Persisted by itself.
     #[serde(skip)]
     pub(crate) annotations: Option<Arc<Annotations>>,
@@ -191,21 +195,26 @@ impl Record {
 
     /// Forgets what holds only in the queue that it has left.
     pub(crate) fn leave_queue(&mut self) {
-        if let Some(extra) = &mut self.extra {
+        if let Some(extra) = self.existing_extra_mut() {
             extra.is_replayed = false;
             extra.succession = None;
+            extra.transit = None;
         }
         self.clear_suspicion();
     }
 
     pub(crate) fn clear_suspicion(&mut self) {
-        if let Some(extra) = &mut self.extra {
+        if let Some(extra) = self.existing_extra_mut() {
             extra.suspect = None;
         }
     }
 
     pub(crate) fn extra_mut(&mut self) -> &mut Extra {
-        self.extra.get_or_insert_default()
+        Arc::make_mut(self.extra.get_or_insert_default())
+    }
+
+    pub(crate) fn existing_extra_mut(&mut self) -> Option<&mut Extra> {
+        self.extra.as_mut().map(Arc::make_mut)
     }
 
     fn first_error(&self) -> &str {
@@ -249,11 +258,11 @@ impl Record {
     }
 
     pub(crate) fn routing_info_mut(&mut self) -> Option<&mut Arc<RoutingInfo>> {
-        self.extra.as_mut()?.routing_info.as_mut()
+        self.existing_extra_mut()?.routing_info.as_mut()
     }
 
     pub(crate) fn dead_letter(&self) -> Option<&DeadLetter> {
-        self.extra.as_ref()?.dead_letter.as_ref()
+        self.extra.as_ref()?.dead_letter.as_deref()
     }
 
     /// How many queues it left as a dead letter.

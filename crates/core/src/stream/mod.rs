@@ -133,7 +133,7 @@ impl Letter {
         } = self.clone().with_times(|at| offset.to_cluster(at));
         record.set_annotations(annotations);
         let extra = record.extra_mut();
-        (extra.dead_letter, extra.history) = (Some(dead_letter), history.map(Box::new));
+        (extra.dead_letter, extra.history) = (Some(Box::new(dead_letter)), history.map(Box::new));
     }
 }
 
@@ -183,8 +183,9 @@ impl StateMachine {
     pub(crate) fn append_to_stream(&mut self, id: QueueId, record: Record) {
         let wall = |time| self.wall_offset.to_wall(time);
         let content = record.content();
-        let letter = record.extra.and_then(|extra| {
-            let (dead_letter, history) = (extra.dead_letter?, extra.history.map(|it| *it));
+        let letter = (record.extra.filter(|extra| extra.dead_letter.is_some())).and_then(|extra| {
+            let extra = Arc::unwrap_or_clone(extra);
+            let (dead_letter, history) = (*extra.dead_letter?, extra.history.map(|it| *it));
             let annotations = extra.annotations.map_or_default(Arc::unwrap_or_clone);
             let letter = Letter {
                 dead_letter,
@@ -208,6 +209,10 @@ impl StateMachine {
             content,
             details: Some(details),
         };
+        if self.existing_queue(id).stream.is_none() && !self.rules.has(OldRule::HistoryBeginsAtZero) {
+            let first = crate::recovery::first_offset(self.index);
+            self.existing_queue_mut(id).continue_stream_at(first);
+        }
         self.append_chunk(id, chunk);
     }
 

@@ -16,10 +16,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{QueueId, QueueName, SessionId, Timestamp};
 use crate::legacy::OldRule;
-use crate::limits::{CONSUMER_NAME_BYTES_MAX, NAMED_READERS_MAX, NAMED_READERS_PER_STREAM_MAX};
+use crate::limits::{
+    CONSUMER_NAME_BYTES_MAX, NAMED_READERS_MAX, NAMED_READERS_MAX_V6, NAMED_READERS_PER_STREAM_MAX,
+};
 use crate::machine::state_machine::StateMachine;
 use crate::outcome::{Outcome, Rejection, Reply};
-use crate::queue::invalid;
+use crate::queue::{Head, invalid};
 use crate::schedule::Owner;
 
 /// The state of one name. Persisted in snapshots.
@@ -77,6 +79,8 @@ pub(crate) struct NamedReaders {
     pub(crate) by_stream: BTreeMap<QueueId, Arc<ReadersByName>>,
     /// Index.
     pub(crate) count: usize,
+    /// Index: the number of names in each vhost that has any.
+    by_vhost: BTreeMap<String, usize>,
 }
 
 pub(crate) type ReadersByName = BTreeMap<Arc<str>, NamedReader>;
@@ -181,7 +185,7 @@ impl StateMachine {
             (ReaderChange::Reset(offset), _) => (offset, None),
             (ReaderChange::Delete, None) => return refused(Rejection::ReaderNotFound),
             (ReaderChange::Delete, Some(_)) if active.is_none() => {
-                self.readers.remove(id, name);
+                self.readers.remove(&self.queues[&id].head, name);
                 return Ok(reply);
             }
             (ReaderChange::Claim { .. } | ReaderChange::Delete, _) => {
@@ -200,8 +204,47 @@ impl StateMachine {
             session,
             owner,
         };
-        self.readers.set(id, name, reader)?;
+        if known.is_none() {
+            self.check_reader_count(id, queue.vhost())?;
+        }
+        self.readers.set(&self.queues[&id].head, name, reader);
         Ok(reply)
+    }
+
+    /// One more name is allowed. A vhost must leave as many to the others as it has.
+    fn check_reader_count(&self, stream: QueueId, vhost: &str) -> Result<(), Rejection> {
+        let exceeded = |limit: String| {
+            let remedy = "delete unused ones with `quorate reader delete`";
+            Err(Rejection::LimitExceeded(format!("{limit}; {remedy}")))
+        };
+        let of_stream = self
+            .readers
+            .by_stream
+            .get(&stream)
+            .map_or(0, |readers| readers.len());
+        let of_vhost = self.readers.by_vhost.get(vhost).copied().unwrap_or(0);
+        match self.rules.has(OldRule::ReaderNamesUnshared) {
+            _ if of_stream >= NAMED_READERS_PER_STREAM_MAX => exceeded(format!(
+                "{NAMED_READERS_PER_STREAM_MAX} named readers of one stream"
+            )),
+            true if self.readers.count >= NAMED_READERS_MAX_V6 => {
+                exceeded(format!("{NAMED_READERS_MAX_V6} named readers of all streams"))
+            }
+            false if self.readers.count + of_vhost >= NAMED_READERS_MAX => exceeded(format!(
+                "{of_vhost} named readers in vhost {vhost}, which must leave as many of the {NAMED_READERS_MAX} to other vhosts"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the counts of names agree with the names, and each stream exists.
+    pub(crate) fn has_consistent_readers(&self) -> bool {
+        let mut recounted = NamedReaders::default();
+        let is_sound = self.readers.by_stream.iter().all(|(id, readers)| {
+            (self.queues.get(id))
+                .is_some_and(|stream| recounted.restore(&stream.head, ReadersByName::clone(readers)))
+        });
+        is_sound && (recounted.count, &recounted.by_vhost) == (self.readers.count, &self.readers.by_vhost)
     }
 }
 
@@ -213,10 +256,15 @@ impl ReaderChange {
 }
 
 impl NamedReaders {
+    /// The count at which the vhost with the most names gets no more.
+    pub(crate) fn limit(&self) -> usize {
+        NAMED_READERS_MAX.saturating_sub(self.by_vhost.values().copied().max().unwrap_or(0))
+    }
+
     /// Adds the names of a stream from a snapshot. Returns false if there are none, or the stream has some already.
-    pub(crate) fn restore(&mut self, stream: QueueId, readers: ReadersByName) -> bool {
-        self.count += readers.len();
-        !readers.is_empty() && self.by_stream.insert(stream, Arc::new(readers)).is_none()
+    pub(crate) fn restore(&mut self, stream: &Head, readers: ReadersByName) -> bool {
+        self.recount(stream, readers.len().cast_signed());
+        !readers.is_empty() && self.by_stream.insert(stream.id, Arc::new(readers)).is_none()
     }
 
     /// Adds an owner from a snapshot. Returns false if there is no such name, or it has one already.
@@ -226,40 +274,42 @@ impl NamedReaders {
         reader.is_some_and(|reader| reader.owner.replace(owner).is_none())
     }
 
-    pub(crate) fn remove_stream(&mut self, stream: QueueId) {
-        self.count -= self.by_stream.remove(&stream).map_or(0, |readers| readers.len());
+    pub(crate) fn remove_stream(&mut self, stream: &Head) {
+        if let Some(readers) = self.by_stream.remove(&stream.id) {
+            self.recount(stream, -readers.len().cast_signed());
+        }
     }
 
-    pub(crate) fn is_consistent(&self) -> bool {
-        let counts = || self.by_stream.values().map(|readers| readers.len());
-        counts().all(|count| count > 0) && counts().sum::<usize>() == self.count
-    }
-
-    fn set(&mut self, stream: QueueId, name: &str, reader: NamedReader) -> Result<(), Rejection> {
-        let mut readers = self.by_stream.get_mut(&stream).map(Arc::make_mut);
-        if let Some(known) = readers.as_mut().and_then(|readers| readers.get_mut(name)) {
+    fn set(&mut self, stream: &Head, name: &str, reader: NamedReader) {
+        let readers = Arc::make_mut(self.by_stream.entry(stream.id).or_default());
+        if let Some(known) = readers.get_mut(name) {
             *known = reader;
-            return Ok(());
+        } else {
+            readers.insert(name.into(), reader);
+            self.recount(stream, 1);
         }
-        if readers.map_or(0, |readers| readers.len()) >= NAMED_READERS_PER_STREAM_MAX
-            || self.count >= NAMED_READERS_MAX
-        {
-            return Err(Rejection::LimitExceeded(format!(
-                "{NAMED_READERS_PER_STREAM_MAX} named readers of one stream, or {NAMED_READERS_MAX} of all streams; \
-                 delete unused ones with `quorate reader delete`"
-            )));
-        }
-        self.count += 1;
-        Arc::make_mut(self.by_stream.entry(stream).or_default()).insert(name.into(), reader);
-        Ok(())
     }
 
-    fn remove(&mut self, stream: QueueId, name: &str) {
-        let readers = Arc::make_mut(self.by_stream.get_mut(&stream).expect("the caller saw the name"));
+    fn remove(&mut self, stream: &Head, name: &str) {
+        let readers = Arc::make_mut(
+            self.by_stream
+                .get_mut(&stream.id)
+                .expect("the caller saw the name"),
+        );
         readers.remove(name);
-        self.count -= 1;
         if readers.is_empty() {
-            self.by_stream.remove(&stream);
+            self.by_stream.remove(&stream.id);
+        }
+        self.recount(stream, -1);
+    }
+
+    fn recount(&mut self, stream: &Head, change: isize) {
+        let vhost = stream.name.vhost();
+        self.count = self.count.strict_add_signed(change);
+        let of_vhost = self.by_vhost.entry(vhost.to_owned()).or_default();
+        *of_vhost = of_vhost.strict_add_signed(change);
+        if *of_vhost == 0 {
+            self.by_vhost.remove(vhost);
         }
     }
 }

@@ -37,15 +37,6 @@ impl StateMachine {
         Ok(Reply::Purged { count })
     }
 
-    /// Whether this group has a stream of that name that removes a message for each that it takes.
-    #[must_use]
-    pub fn is_stream_at_its_limit(&self, name: &QueueName) -> bool {
-        self.names
-            .get(name)
-            .and_then(|id| self.existing_queue(*id).stream_room())
-            == Some(0)
-    }
-
     /// After a change of a queue: applies the retention of its stream, if it has one, and updates the indexes.
     #[inline]
     pub(crate) fn follow_stream(&mut self, id: QueueId) {

@@ -177,7 +177,8 @@ struct Log {
 }
 
 impl Log {
-    fn with_jobs(settings: SettingsPatch) -> Self {
+    fn with_jobs(mut settings: SettingsPatch) -> Self {
+        settings.backoff_initial.get_or_insert_default();
         let mut log = Self {
             broker: StateMachine::new(),
             now: 1,

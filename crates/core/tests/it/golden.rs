@@ -9,7 +9,7 @@
 //!
 //! | Command | |
 //! |---|---|
-//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids dedup_mode dedup_delay_max rate burst group_rate group_burst max_leased type max_age keep_acked keep_bytes` |
+//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids dedup_mode dedup_delay_max rate burst group_rate group_burst max_leased type max_age keep_acked keep_bytes`. A new queue has no backoff, unless `default_backoff=true` |
 //! | `pause`, `resume` QUEUE | |
 //! | `purge` QUEUE [states=ready,delayed,dead], `delete` QUEUE [if_empty] [if_unused] | |
 //! | `publish` QUEUE LABEL… [delay= at= ttl= bytes= priority= group= dedup=] | or `count=` instead of labels |
@@ -1015,10 +1015,16 @@ impl Script {
         let mut args = command.consume_args();
         args.take_key("id");
         let parsed = match command.name.as_str() {
-            "declare" => Command::DeclareQueue {
-                name: queue(&mut args)?,
-                settings: Box::new(settings(&mut args)?),
-            },
+            "declare" => {
+                let name = queue(&mut args)?;
+                let has_default_backoff = args.take_key("default_backoff").is_some();
+                let mut settings = Box::new(settings(&mut args)?);
+                // A script that names no backoff needs no waits between attempts.
+                if !has_default_backoff && self.broker.settings(&name).is_none() {
+                    settings.backoff_initial.get_or_insert_default();
+                }
+                Command::DeclareQueue { name, settings }
+            }
             "update" => Command::UpdateQueue {
                 name: queue(&mut args)?,
                 settings: Box::new(settings(&mut args)?),

@@ -86,7 +86,12 @@ impl Log {
         support::deliveries(applied)
     }
 
-    pub(crate) fn declare(&mut self, name: &str, settings: SettingsPatch) {
+    /// A new queue has no backoff unless the settings give one, as under the released versions.
+    pub(crate) fn declare(&mut self, name: &str, mut settings: SettingsPatch) {
+        if self.broker.machine_version() >= MachineVersion::V7 && self.broker.settings(&queue(name)).is_none()
+        {
+            settings.backoff_initial.get_or_insert_default();
+        }
         self.run(Command::DeclareQueue {
             name: queue(name),
             settings: Box::new(settings),

@@ -251,6 +251,16 @@ fn a_stream_that_is_declared_again_after_a_restore_begins_above_the_lost_one() {
 }
 
 #[test]
+fn a_history_that_was_empty_in_the_backup_begins_above_the_lost_one() {
+    let mut log = Log::new();
+    log.declare("jobs", with_history());
+    log.recover(RECOVERED_AT);
+    log.append("jobs", 1, 0);
+    log.ack("jobs", 1);
+    assert!(log.extent("jobs").first_offset > 1 << 40);
+}
+
+#[test]
 fn a_recovery_with_a_wrong_clock_still_skips_offsets() {
     let mut log = Log::new();
     log.declare("events", stream(patch!()));
@@ -424,8 +434,8 @@ fn a_policy_removes_a_history_only_if_it_says_so() {
     };
     let limit = || patch!(length_max: 5);
     assert_eq!(set("history", "", 0, limit()), (false, true));
-    assert_eq!(set("limit", "^jobs", 1, limit()), (false, true));
-    assert_eq!(set("earlier-name", "^jobs", 0, limit()), (false, true));
+    assert_eq!(set("limit", "^jobs", 1, limit()), (true, true));
+    assert_eq!(set("earlier-name", "^jobs", 0, limit()), (true, true));
     assert_eq!(set("limit", "^jobs", 0, limit()), (true, true));
     assert_eq!(set("limit", "^own", 1, limit()), (true, true));
     assert_eq!(

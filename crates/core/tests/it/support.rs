@@ -2,9 +2,9 @@
 
 use proptest::test_runner::{Config, contextualize_config};
 use quorate_core::batch::{self, Batch};
-use quorate_core::command::{Command, Request};
+use quorate_core::command::{Command, Origin, Request};
 use quorate_core::effect::{Effect, Leased};
-use quorate_core::ids::Timestamp;
+use quorate_core::ids::{MessageId, QueueName, Timestamp};
 use quorate_core::{Applied, MachineVersion, Meta, StateMachine, invariants};
 
 /// Runs few cases, unless `PROPTEST_CASES` asks for more, as the long tier does.
@@ -87,4 +87,23 @@ pub(crate) fn deliveries(applied: Applied) -> Vec<Leased> {
         _ => None,
     };
     applied.effects.into_iter().filter_map(delivered).collect()
+}
+
+/// The origin of a retry whose message was published at this time.
+pub(crate) fn origin(published_at: u64) -> Origin {
+    let leased = Leased {
+        token: "1.1.1.1".parse().unwrap(),
+        message: MessageId {
+            index: published_at,
+            number: 9_999,
+        },
+        queue: QueueName::new("origin").unwrap(),
+        content_bytes: 1,
+        redelivered: false,
+        leased_until: Timestamp::NEVER,
+        published_at: Timestamp(published_at),
+        last_error: String::new(),
+        dead_letter: None,
+    };
+    Origin::of(&leased, None)
 }

@@ -1,9 +1,7 @@
 //! Refuses a policy that would remove the history of a queue without saying so, or whose history no queue can get.
 //! Also tells a node which streams and histories a change of the policies would shorten.
 
-use std::cmp::Reverse;
-
-use super::{ApplyTo, Compiled, Policies, Policy, PolicyId, PolicyTable, QueueType, Steps, Subject as _};
+use super::{ApplyTo, Compiled, Policy, PolicyId, PolicyTable, QueueType, Steps, Subject as _};
 use crate::command::Settings;
 use crate::ids::{Millis, QueueName, VhostName};
 use crate::legacy::OldRule;
@@ -52,14 +50,14 @@ impl StateMachine {
             let declared = settings.declared();
             let (policies, used) = self.matching_in(&table, vhost, name.as_str(), &*declared);
             steps += used;
-            steps >= PATTERN_STEPS_MAX || declared.under(policies, self.rules).keeps_less_than(settings)
+            steps >= PATTERN_STEPS_MAX || declared.under(&policies, self.rules).keeps_less_than(settings)
         });
         shortened.map(|(name, _)| name)
     }
 
-    /// Only one policy of a kind applies to a queue. So a policy without `keep_acked` must not replace one that a history depends on.
+    /// A policy without `keep_acked` must not replace one that a history depends on.
     pub(super) fn check_histories_stay(&self, new: &Compiled) -> Result<(), Rejection> {
-        let Policy { id, priority, .. } = &*new.policy;
+        let id = &new.policy.id;
         let names_history = |it: &Compiled| it.policy.queue.keep_acked.is_some();
         if names_history(new) || !self.policies.in_vhost(id.vhost.as_str()).any(names_history) {
             return Ok(());
@@ -67,15 +65,18 @@ impl StateMachine {
         let mut steps = Steps::under(self.rules);
         for name in self.queue_names_in(&id.vhost, None) {
             let settings = &*self.existing_queue(self.names[name]).head.settings;
-            let Policies { regular, operator } = self.policies.applied(id.vhost.as_str(), settings);
-            let mut others = [regular.as_deref(), operator.as_deref()];
-            let Some(old) = others[id.kind as usize].take() else {
+            let applied = self.policies.applied(id.vhost.as_str(), settings);
+            let replaced = match self.rules.has(OldRule::OnePolicyOfEachKind) {
+                true => applied.main(id.kind),
+                false => applied.find(id),
+            };
+            let Some(old) = replaced.filter(|_| settings.keeps_history()) else {
                 continue;
             };
-            if !settings.keeps_history() || settings.declared().under(others, self.rules).keeps_history() {
+            if (settings.declared().under(&applied.without(&old.id), self.rules)).keeps_history() {
                 continue;
             }
-            let wins = (Reverse(*priority), &id.name) < (Reverse(old.priority), &old.id.name);
+            let wins = new.policy.rank() < old.rank();
             // A match that has run out of steps here may succeed when the policy is applied.
             if old.id == *id
                 || wins && (new.matches(name.as_str(), settings, &mut steps) || steps.are_used_up())
@@ -103,16 +104,15 @@ impl StateMachine {
         }
         let mut steps_left = PATTERN_STEPS_MAX;
         for (name, settings) in self.queues_that_keep(&policy.id.vhost) {
-            let Policies { regular, operator } = self.policies.applied(vhost, settings);
-            let mut others = [regular.as_deref(), operator.as_deref()];
-            let is_in_force = others[policy.id.kind as usize]
-                .take()
-                .is_some_and(|it| it.id == policy.id);
+            let applied = self.policies.applied(vhost, settings);
             let is_removal = policy.queue.keep_acked == Some(Millis(0)) && !settings.is_stream();
-            if is_in_force
+            if applied.find(&policy.id).is_some()
                 && !is_removal
                 && !policy.fits(settings.type_of_queue())
-                && (settings.declared().under(others, self.rules)).keeps_less_than(settings)
+                && (settings
+                    .declared()
+                    .under(&applied.without(&policy.id), self.rules))
+                .keeps_less_than(settings)
                 && (new.pattern.is_match_within(name.as_str(), &mut steps_left) || steps_left == 0)
             {
                 let problem = format!(

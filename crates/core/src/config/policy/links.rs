@@ -1,8 +1,6 @@
 //! Refuses a change of the policies that would give a queue or an exchange a target in another placement.
 
-use std::cmp::Reverse;
-
-use super::{Compiled, Policies, Policy, PolicyId, Steps, Subject};
+use super::{Compiled, Policy, PolicyId, Steps, Subject};
 use crate::command::{Destination, ExchangeSettings, Settings};
 use crate::ids::VhostName;
 use crate::legacy::OldRule;
@@ -64,24 +62,22 @@ impl StateMachine {
         (settings, declared): (&S, &S),
         check: impl Fn(&S) -> Result<(), Rejection>,
     ) -> Result<(), Rejection> {
-        let Policies { regular, operator } = self.policies.applied(id.vhost.as_str(), settings);
-        let applied = [regular.as_deref(), operator.as_deref()];
-        let check_with = |policy: Option<&Compiled>| {
-            let mut policies = applied;
-            policies[id.kind as usize] = policy.map(|it| &*it.policy);
-            check(&declared.under(policies, self.rules))
+        let applied = self.policies.applied(id.vhost.as_str(), settings);
+        let check_with = |of_kind: &[&Policy]| {
+            let of_other_kind = applied.iter().filter(|policy| policy.id.kind != id.kind);
+            let policies = Vec::from_iter(of_other_kind.chain(of_kind.iter().copied()));
+            check(&declared.under(&policies, self.rules))
         };
-        // Another policy can win only if the one in force changes, or if a sweep has yet to find it.
-        let in_force = applied[id.kind as usize].map(|it| &it.id);
-        let is_open = in_force == Some(id) || self.policies.sweeps.contains_key(&id.vhost);
+        // Another policy can win only if one in force changes, or if a sweep has yet to find it.
+        let is_open = applied.find(id).is_some() || self.policies.sweeps.contains_key(&id.vhost);
         let others = self.policies.in_vhost(id.vhost.as_str()).filter(|it| {
             let other = &it.policy.id;
-            other.kind == id.kind && other != *id && (is_open || Some(other) == in_force)
+            other.kind == id.kind && other != *id && (is_open || applied.find(other).is_some())
         });
         let candidates = Vec::from_iter(others.chain(*new));
         // Matching is limited in steps, so it comes last.
         let mut with_target = candidates.iter().filter(|it| it.policy.has_target());
-        if check_with(None).is_ok() && with_target.all(|it| check_with(Some(it)).is_ok())
+        if check_with(&[]).is_ok() && with_target.all(|it| check_with(&[&it.policy]).is_ok())
             || check(settings).is_err()
         {
             return Ok(());
@@ -89,11 +85,13 @@ impl StateMachine {
         let matching = candidates
             .into_iter()
             .filter(|it| it.matches(name, settings, steps));
-        let winner = matching.min_by_key(|it| (Reverse(it.policy.priority), &it.policy.id.name));
-        match (check_with(winner), winner.filter(|it| it.policy.id != **id)) {
+        let matching = Vec::from_iter(matching.map(|it| &*it.policy));
+        let linking =
+            (matching.iter().filter(|policy| policy.has_target())).min_by_key(|policy| policy.rank());
+        match (check_with(&matching), linking.filter(|policy| policy.id != **id)) {
             (Err(Rejection::CrossPlacement(link)), Some(other)) => Err(Rejection::CrossPlacement(format!(
                 "{} would take effect, unless you change or clear it first. Under it, {link}",
-                other.policy.id
+                other.id
             ))),
             (result, _) => result,
         }

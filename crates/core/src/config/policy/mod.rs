@@ -1,21 +1,22 @@
 //! Policies: settings for the queues and exchanges of a vhost whose names match a pattern.
 //!
-//! At most one regular policy and one operator policy apply to each: the matching one with the highest priority, and
-//! among those the first by name. `precedence` combines them with the declared settings, and the result is stored as the
-//! settings, so that no rule about messages knows of policies. `sweep` applies a change to what exists.
+//! `layers` combines the regular policies that match a name, and likewise the operator policies. `precedence` combines both with
+//! the declared settings, and the result is stored as the settings, so that no rule about messages knows of policies. `sweep`
+//! applies a change to what exists.
 
 mod histories;
+mod layers;
 mod links;
 mod precedence;
 mod sweep;
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::layers::{FurtherPolicies, is_rabbitmq_key};
 pub(crate) use self::precedence::Subject;
 pub use self::precedence::{Overrides, Source};
 pub(crate) use self::sweep::Sweep;
@@ -40,7 +41,7 @@ pub struct Policy {
     pub apply_to: ApplyTo,
     /// Which of classic and quorum queues it does not apply to, because they lack one of its keys.
     pub unsupported_by: Vec<QueueType>,
-    /// The highest applies.
+    /// Of the policies that have a key, the highest applies.
     pub priority: i64,
     /// The JSON object that it was set with. Only the two patches take effect.
     pub definition: String,
@@ -94,10 +95,13 @@ pub enum QueueType {
 /// The policies that apply to a queue or an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policies {
-    /// Its regular policy.
+    /// Its regular policy: the one whose RabbitMQ keys apply, or else the highest.
     pub regular: Option<Arc<Policy>>,
-    /// Its operator policy.
+    /// Its operator policy, likewise.
     pub operator: Option<Arc<Policy>>,
+    /// The other policies that give it settings, each with the names of those. They are not sent between nodes.
+    #[serde(skip)]
+    pub further: Vec<(Arc<Policy>, Vec<String>)>,
 }
 
 /// All policies, and the changes that are not applied everywhere yet.
@@ -138,19 +142,19 @@ impl StateMachine {
     /// The settings of a queue or an exchange under the policies that match it now.
     pub(crate) fn under_policies<S: Subject>(&self, vhost: &str, name: &str, declared: S) -> S {
         match self.matching_policies(vhost, name, &declared).0 {
-            [None, None] => declared,
-            policies => declared.under(policies, self.rules),
+            policies if policies.is_empty() => declared,
+            policies => declared.under(&policies, self.rules),
         }
     }
 
-    /// The policy of each kind for a name, and the steps that it took to find them. Each kind has its own limit, so that
+    /// The policies that match a name, and the steps that it took to find them. Each kind has its own limit, so that
     /// regular policies cannot keep an operator policy from matching.
     pub(crate) fn matching_policies(
         &self,
         vhost: &str,
         name: &str,
         settings: &impl Subject,
-    ) -> ([Option<&Policy>; 2], u64) {
+    ) -> (Vec<&Policy>, u64) {
         self.matching_in(&self.policies, vhost, name, settings)
     }
 
@@ -160,18 +164,16 @@ impl StateMachine {
         vhost: &str,
         name: &str,
         settings: &impl Subject,
-    ) -> ([Option<&'a Policy>; 2], u64) {
-        let mut used = 0;
-        let best = [PolicyKind::Regular, PolicyKind::Operator].map(|kind| {
+    ) -> (Vec<&'a Policy>, u64) {
+        let (mut matching, mut used) = (Vec::new(), 0);
+        for kind in [PolicyKind::Regular, PolicyKind::Operator] {
             let mut steps = Steps::under(self.rules);
-            let best = (table.in_vhost(vhost))
-                .filter(|it| it.policy.id.kind == kind && it.matches(name, settings, &mut steps))
-                .map(|it| &*it.policy)
-                .min_by_key(|policy| Reverse(policy.priority));
+            let found = (table.in_vhost(vhost))
+                .filter(|it| it.policy.id.kind == kind && it.matches(name, settings, &mut steps));
+            matching.extend(found.map(|it| &*it.policy));
             used += steps.used;
-            best
-        });
-        (best, used)
+        }
+        (matching, used)
     }
 
     pub(crate) fn set_policy(&mut self, policy: &Policy) -> Outcome {
@@ -237,13 +239,11 @@ impl StateMachine {
             return Ok(());
         }
         let policy = &*compiled.policy;
-        let policies = [PolicyKind::Regular, PolicyKind::Operator]
-            .map(|kind| (policy.id.kind == kind).then_some(policy));
         let mut steps = Steps::under(self.rules);
         for name in self.placement_index.placed_queues_in(&policy.id.vhost) {
             let settings = &*self.existing_queue(self.names[name]).head.settings;
             if let Err(rejection) =
-                self.check_partitions(name, &settings.declared().under(policies, self.rules))
+                self.check_partitions(name, &settings.declared().under(&[policy], self.rules))
                 && compiled.matches(name.as_str(), settings, &mut steps)
             {
                 return Err(rejection);
@@ -268,6 +268,39 @@ impl StateMachine {
         Ok(Reply::Deleted {
             count: existed.into(),
         })
+    }
+}
+
+impl Policies {
+    /// All of them.
+    pub fn iter(&self) -> impl Iterator<Item = &Policy> {
+        let further = self.further.iter().map(|(policy, _)| policy);
+        (self.regular.iter().chain(&self.operator).chain(further)).map(|policy| &**policy)
+    }
+
+    /// The policy of a kind that a setting's value comes from, if it comes from that kind.
+    #[must_use]
+    pub fn giving(&self, kind: PolicyKind, setting: &str) -> Option<&Policy> {
+        let mut further = self.further.iter().filter(|(policy, _)| policy.id.kind == kind);
+        let further = further.find(|(_, settings)| settings.iter().any(|given| given == setting));
+        further.map(|(policy, _)| &**policy).or_else(|| self.main(kind))
+    }
+
+    /// [`regular`](Self::regular) or [`operator`](Self::operator).
+    #[must_use]
+    pub fn main(&self, kind: PolicyKind) -> Option<&Policy> {
+        match kind {
+            PolicyKind::Regular => self.regular.as_deref(),
+            PolicyKind::Operator => self.operator.as_deref(),
+        }
+    }
+
+    fn find(&self, id: &PolicyId) -> Option<&Policy> {
+        self.iter().find(|policy| policy.id == *id)
+    }
+
+    fn without(&self, id: &PolicyId) -> Vec<&Policy> {
+        self.iter().filter(|policy| policy.id != *id).collect()
     }
 }
 
@@ -302,9 +335,14 @@ impl PolicyTable {
     /// The policies that were applied to these settings, unless they have been cleared since.
     pub(crate) fn applied(&self, vhost: &str, settings: &impl Subject) -> Policies {
         let of = |kind| Some(self.get(vhost, kind, settings.policy(kind)?)?.policy.clone());
+        let further = settings.further_policies().iter().filter_map(|further| {
+            let policy = self.get(vhost, further.kind, &further.name)?.policy.clone();
+            Some((policy, further.settings.clone()))
+        });
         Policies {
             regular: of(PolicyKind::Regular),
             operator: of(PolicyKind::Operator),
+            further: further.collect(),
         }
     }
 

@@ -10,6 +10,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use super::layers::{self, FurtherPolicies, FurtherPolicy};
 use super::{ApplyTo, Policy, PolicyKind, QueueType};
 use crate::command::{
     DEFAULT_EXCHANGE, ExchangeSettings, ExchangeSettingsPatch, Overflow, REPLY_TO, Settings, SettingsPatch,
@@ -46,14 +47,16 @@ pub enum Source {
 pub(crate) trait Subject {
     /// Whether the policy is for the queue or exchange of this name, if its pattern matches.
     fn accepts(&self, name: &str, policy: &Policy) -> bool;
-    /// The policy of this kind that was applied.
+    /// The main policy of this kind that was applied.
     fn policy(&self, kind: PolicyKind) -> Option<&PolicyName>;
-    /// These declared settings under a regular policy and an operator policy.
-    fn under(&self, policies: [Option<&Policy>; 2], rules: Rules) -> Self;
+    /// The other policies that were applied.
+    fn further_policies(&self) -> &[FurtherPolicy];
+    /// These declared settings under the policies that match.
+    fn under(&self, matching: &[&Policy], rules: Rules) -> Self;
 }
 
 macro_rules! subject {
-    ($settings:ident) => {
+    ($settings:ident, $patch:ident) => {
         impl $settings {
             /// These settings without the effects of policies.
             #[must_use]
@@ -63,6 +66,7 @@ macro_rules! subject {
                     .map_or(Cow::Borrowed(self), |overrides| {
                         Cow::Owned(Self {
                             overrides: None,
+                            further_policies: None,
                             ..self.patched(&overrides.declared)
                         })
                     })
@@ -105,7 +109,18 @@ macro_rules! subject {
                 self.overrides.as_ref()?.policies[kind as usize].as_ref()
             }
 
-            fn under(&self, policies: [Option<&Policy>; 2], rules: Rules) -> Self {
+            fn further_policies(&self) -> &[FurtherPolicy] {
+                self.further_policies
+                    .as_ref()
+                    .map_or(&[], |further| &further.0)
+            }
+
+            fn under(&self, matching: &[&Policy], rules: Rules) -> Self {
+                let combined = [PolicyKind::Regular, PolicyKind::Operator]
+                    .map(|kind| layers::combine::<$patch>(matching, kind, rules));
+                let policies = combined
+                    .each_ref()
+                    .map(|of_kind| Some(&*of_kind.as_ref()?.policy));
                 let (mut settings, mut overridden, mut by_operator) = (self.clone(), Vec::new(), Vec::new());
                 for policy in policies.into_iter().flatten() {
                     let patch = self.taken_from(policy, &settings, rules);
@@ -120,14 +135,21 @@ macro_rules! subject {
                     declared: self.patch_of(&overridden),
                     by_operator,
                 }));
+                let further = Box::from_iter(
+                    combined
+                        .into_iter()
+                        .flatten()
+                        .flat_map(|of_kind| of_kind.further),
+                );
+                settings.further_policies = (!further.is_empty()).then_some(FurtherPolicies(further));
                 settings
             }
         }
     };
 }
 
-subject!(Settings);
-subject!(ExchangeSettings);
+subject!(Settings, SettingsPatch);
+subject!(ExchangeSettings, ExchangeSettingsPatch);
 
 impl Settings {
     /// The type of the queue. One that was declared under `OldRule::QueueTypeDerived` has none stored, and its declared settings show it.
@@ -175,6 +197,9 @@ impl Settings {
         let mut defaults = Self::default();
         if self.dead_letter_history {
             defaults = defaults.patched(&SettingsPatch::amqp_defaults());
+        }
+        if self.has_implied_backoff.is_some() {
+            defaults.backoff_initial = self.backoff_initial;
         }
         let mut names = self.names_differing_from(&defaults);
         names.extend(self.arguments.contains_key("x-overflow").then_some("overflow"));

@@ -144,6 +144,8 @@ impl StateMachine {
             let now = self.policies.get(vhost, *kind, changed);
             *work += now.map_or(1, |it| it.pattern.work());
             settings.policy(*kind) == Some(changed)
+                || (settings.further_policies().iter())
+                    .any(|further| (further.kind, &further.name) == (*kind, changed))
                 || now.is_some_and(|it| it.matches(name, settings, &mut steps))
                 || steps.are_used_up()
         });

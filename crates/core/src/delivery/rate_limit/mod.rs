@@ -156,6 +156,7 @@ impl Queue {
     pub(crate) fn may_deliver(&self) -> bool {
         !(self.head.paused
             || self.is_sealed()
+            || self.newest.is_replacing()
             || self.is_limited && (self.is_at_cap() || self.empty_bucket(WHOLE_QUEUE).is_some()))
     }
 

@@ -124,7 +124,8 @@ pub struct RoutingFields {
     pub routing_key: String,
     /// Messages of one group are in order, one at a time; up to 255 bytes.
     pub group: String,
-    /// A later message with this id is dropped as a duplicate, or replaces this one; up to 255 bytes.
+    /// A later message with this id is dropped as a duplicate, or replaces this one; up to 255 bytes and its
+    /// [marks](super::DedupMarks).
     pub dedup_id: String,
     /// By name. The proposer includes them only where an exchange may match on them: in publishes to exchanges, to
     /// queues with a dead-letter exchange or a `dedup_header`, and in a cancel.
@@ -341,6 +342,12 @@ pub enum Verdict {
     /// Merges annotations into those of the message, and leaves the lease as it is. If the result would exceed the
     /// [limits](super::check_annotations), they replace the old ones. In a transaction, it must come before the lease's other verdict.
     Annotate(Annotations),
+    /// RabbitMQ's rejection without a requeue: as `DeadLetter`, but a queue with `discard_dead_letters` and no dead-letter
+    /// target drops the message.
+    Reject {
+        /// Kept as the last error; up to 1,024 bytes.
+        reason: String,
+    },
 }
 
 /// What to do when a queue is full.

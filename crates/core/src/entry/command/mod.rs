@@ -22,6 +22,7 @@ use crate::ids::{
 pub use crate::message::dead_letter::{
     CopyLimits, LettersOf, LocatedLetters, Locations, StoredFields, UnreadLetter,
 };
+pub use crate::message::dedup::id::{DEDUP_ORIGIN_HEADER, DedupMarks, Origin, dedup_id_without_marks};
 use crate::placement::{Define, PlacementChange, ShardChange};
 use crate::policy::{Policy, PolicyId};
 use crate::schedule::ScheduleChange;
@@ -570,6 +571,12 @@ impl Command {
     pub fn machine_version(&self) -> MachineVersion {
         match self {
             Self::ChangeReaderAs { .. } => MachineVersion::V7,
+            Self::Settle { settlements } | Self::Transact { settlements, .. }
+                if (settlements.iter())
+                    .any(|settlement| matches!(settlement.verdict, Verdict::Reject { .. })) =>
+            {
+                MachineVersion::V7
+            }
             Self::Upgrade { to } => MachineVersion::FLOOR.max(*to),
             _ => MachineVersion::FLOOR,
         }

@@ -29,7 +29,7 @@ use crate::machine::requests::{ClientHead, Executed};
 use crate::message::annotations::Annotations;
 use crate::message::contents::MovedContent;
 use crate::message::dead_letter::{Ceilings, Fields, Unread};
-use crate::message::dedup::{DedupEntry, Succession};
+use crate::message::dedup::{DedupEntry, Newest, Succession, Transit};
 use crate::placement::{AwaitedConsumers, Moves, Placements, Replica, ShardRole, TtlExtension};
 use crate::policy::{Policy, Sweep};
 use crate::queue::pending_deletes::PendingDeleteHead;
@@ -211,6 +211,10 @@ pub(super) enum Frame<'a> {
     Annotations(u64, Arc<Annotations>),
     /// Behind `NamedReaders`: one of those names, and its owner.
     ReaderOwner(Arc<str>, Arc<Owner>),
+    /// Of the message at a position of the queue before it.
+    Transit(u64, Transit),
+    /// The number and the items of a page of the newest messages that the queue before it remembers.
+    Newest(u64, Cow<'a, Page<Newest>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -33,7 +33,7 @@ use crate::machine::requests::Client;
 use crate::machine::state_machine::StateMachine;
 use crate::message::contents::MovedContent;
 use crate::message::dead_letter::{Ceilings, Fields, Unread};
-use crate::message::dedup::{DedupEntry, Window};
+use crate::message::dedup::{DedupEntry, Newest, Window};
 use crate::placement::{AwaitedConsumers, Moves, Placements, ShardRole, TtlExtensions};
 use crate::policy::PolicyTable;
 use crate::queue::pending_deletes::PendingDeletes;
@@ -96,8 +96,8 @@ struct SavedQueue {
     unread: Pages<Unread>,
     full_targets: Pages<QueueId>,
     dedup: Pages<DedupEntry>,
+    newest: Pages<Newest>,
     buckets: Pages<Bucket>,
-
     suspects_wait: Option<Period>,
     awaited_consumers: Option<Box<AwaitedConsumers>>,
     stream: Option<Box<Stream>>,
@@ -165,8 +165,8 @@ impl StateMachine {
                     unread: queue.unread.clone(),
                     full_targets: queue.backlog.full_targets.clone(),
                     dedup: queue.dedup.remembered().clone(),
+                    newest: queue.newest.entries().clone(),
                     buckets: queue.buckets.clone(),
-
                     suspects_wait: queue.suspects_wait,
                     awaited_consumers: queue.awaited_consumers.clone(),
                     stream: queue.stream.clone(),
@@ -224,6 +224,12 @@ impl StateMachine {
         let queues = self.queues.values().map(|queue| &queue.dedup);
         let exchanges = self.exchanges.by_id.values().map(|exchange| &exchange.dedup);
         let dedup_ids: usize = queues.chain(exchanges).map(Window::ids).sum();
+        let dedup_ids = dedup_ids
+            + self
+                .queues
+                .values()
+                .map(|queue| queue.newest.len())
+                .sum::<usize>();
         256 + messages * 24 + dedup_ids as u64 * 40 + rest as u64 * 64 + self.schedules.bytes as u64
     }
 }

@@ -380,19 +380,20 @@ impl Restoring {
             }
             Frame::Succession(position, succession) => {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
-                record.is_some_and(|record| {
-                    record
-                        .extra_mut()
-                        .succession
-                        .replace(Box::new(succession))
-                        .is_none()
-                })
+                record.is_some_and(|record| record.extra_mut().succession.replace(succession).is_none())
+            }
+            Frame::Transit(position, transit) => {
+                let record = self.queue().and_then(|queue| queue.records.get_mut(position));
+                record.is_some_and(|record| record.extra_mut().transit.replace(transit).is_none())
+            }
+            Frame::Newest(number, page) => {
+                (self.queue()).is_some_and(|queue| queue.newest.restore(number, page.into_owned()))
             }
             Frame::Replaced(count) => (self.queue())
                 .is_some_and(|queue| std::mem::replace(&mut queue.head.totals.replaced, count) == 0),
             Frame::NamedReaders(readers) => {
-                let stream = self.queue().map(|queue| queue.head.id);
-                stream.is_some_and(|id| self.broker.readers.restore(id, readers.into_owned()))
+                let stream = self.queue().map(|queue| queue.head.clone());
+                stream.is_some_and(|head| self.broker.readers.restore(&head, readers.into_owned()))
             }
             Frame::ReaderOwner(name, owner) => {
                 let stream = self.queue().map(|queue| queue.head.id);
@@ -713,6 +714,7 @@ fn build_indexes(broker: &mut StateMachine) {
         }
     }
     broker.shared = broker.recount_shared();
+    broker.in_transit = broker.recount_in_transit();
     broker.usage = broker.recount_usage();
     if !broker.rules.has(OldRule::AssignmentUnlimited) {
         broker.keep_unfinished(broker.queues.keys().copied().collect());

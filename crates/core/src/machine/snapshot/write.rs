@@ -54,8 +54,8 @@ impl Snapshot {
             unread,
             full_targets,
             dedup,
+            newest,
             buckets,
-
             suspects_wait,
             awaited_consumers,
             stream,
@@ -87,12 +87,18 @@ impl Snapshot {
                 if let Some(succession) = record.succession() {
                     writer.frame(&Frame::Succession(position, succession))?;
                 }
+                if let Some(transit) = record.transit() {
+                    writer.frame(&Frame::Transit(position, transit))?;
+                }
                 if let Some(annotations) = record.annotations() {
                     writer.frame(&Frame::Annotations(position, annotations.clone()))?;
                 }
                 if let Some(suspect) = record.suspect() {
                     writer.frame(&Frame::Suspect(position, suspect))?;
                 }
+            }
+            for (number, page) in newest.pages() {
+                writer.frame(&Frame::Newest(number, Cow::Borrowed(page)))?;
             }
             for (number, page) in due_times.pages() {
                 writer.frame(&Frame::DueTimes(number, Cow::Borrowed(page)))?;

@@ -70,6 +70,7 @@ impl StateMachine {
             auto_delete: false,
             idle_ttl: Millis(0),
             overrides: None,
+            further_policies: None,
             ..Settings::clone(settings)
         };
         self.keep_only_backlog(id, new_name, settings);

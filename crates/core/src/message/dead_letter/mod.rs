@@ -13,7 +13,7 @@
 //! A dead letter whose route names a target in another placement waits too, also if its other targets could take it
 //! (`locate`).
 //!
-//! Two settings change this. With `discard_dead_letters`, a dead letter that has no target is dropped. With
+//! Two settings change this. With `discard_dead_letters`, a queue that names no target drops its dead letters. With
 //! `dead_letter_history`, a rejected message may return to queues that it has left, as in a retry through a queue with
 //! a TTL.
 
@@ -47,6 +47,7 @@ use crate::legacy::OldRule;
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
+use crate::message::dedup::Arrival;
 use crate::outcome::RemovalReason;
 use crate::queue::capacity::Evictions;
 use crate::queue::{Queue, Record, State, Tally};
@@ -71,6 +72,7 @@ struct DeadLetterRoute {
     flows: BTreeMap<ExchangeId, Flow>,
     /// What it was routed by.
     fields: Option<Arc<Fields>>,
+    arrival: Arrival,
 }
 
 /// Why a dead letter is blocked.
@@ -87,6 +89,8 @@ enum Blocked {
     Unread,
     /// Its route names a target that this shard does not have, and the root has not been asked for it.
     Unlocated,
+    /// It comes from a delay, and is a duplicate in all its targets.
+    Duplicate,
     ForGood,
 }
 
@@ -130,7 +134,11 @@ impl StateMachine {
             && settings.dead_letter_exchange.is_some()
             && settings.dead_letter_routing_key.is_none()
             && Some(position) < settings.keys_kept_from;
-        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax
+        // A delayed message that its exchange cannot route is dropped, as it would have been at its publish.
+        let is_unwanted = !settings.sends_dead_letters()
+            || settings.is_delay_queue() && !matches!(route, Err(Blocked::NoTarget { for_all: true }))
+            || self.rules.has(OldRule::UnroutableLettersDropped);
+        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax && is_unwanted
             || settings.is_backlog_queue();
         match route {
             Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
@@ -148,6 +156,7 @@ impl StateMachine {
             Err(Blocked::NoTarget { .. } | Blocked::ForGood) if discards => {
                 self.remove(queue, position, RemovalReason::Dropped);
             }
+            Err(Blocked::Duplicate) => self.remove(queue, position, RemovalReason::Dropped),
             Err(Blocked::TargetFull(target)) => {
                 self.die(queue, position, reason, true);
                 self.existing_queue_mut(queue)
@@ -160,7 +169,7 @@ impl StateMachine {
     }
 
     /// A message enters the dead set, or stays in it.
-    fn die(&mut self, queue: QueueId, position: u64, reason: DeadReason, backlog: bool) {
+    pub(crate) fn die(&mut self, queue: QueueId, position: u64, reason: DeadReason, backlog: bool) {
         if let State::Dead { at, .. } = self.record(queue, position).state {
             if !backlog {
                 let state = State::Dead { reason, at, backlog };
@@ -168,6 +177,7 @@ impl StateMachine {
             }
             return;
         }
+        self.remember_newest(queue, &self.record(queue, position).clone());
         let at = self.now;
         self.change(queue, position, |record| {
             record.state = State::Dead { reason, at, backlog };
@@ -176,7 +186,7 @@ impl StateMachine {
             if record.successor().is_some() {
                 record.expires_at = Timestamp::NEVER;
             }
-            if let Some(extra) = &mut record.extra {
+            if let Some(extra) = record.existing_extra_mut() {
                 extra.succession.take_if(|succession| !succession.is_cancel);
             }
         });
@@ -215,10 +225,9 @@ impl StateMachine {
             !may_cycle && (target == queue || letter.died_in(target)) || evictions.queues.contains(&target)
         };
         queues.retain(|target| !circular(*target));
-        let is_delayed = self.existing_queue(queue).head.settings.is_delay_queue();
-        if is_delayed {
-            queues.retain(|target| !self.is_duplicate_in(*target, letter));
-        }
+        let has_targets = !queues.is_empty();
+        let arrival = self.arrival(queue, letter, reason, &queues, fields.as_deref());
+        queues.retain(|target| !self.drops_on_arrival(*target, letter, arrival));
         let weary =
             !may_cycle && letter.deaths() >= DEATHS_MAX || evictions.queues.len() >= DISPLACEMENTS_MAX;
         if weary {
@@ -226,7 +235,10 @@ impl StateMachine {
         }
         if queues.is_empty() {
             check_absent(&missing, locations)?;
-            return Err(Blocked::ForGood);
+            return Err(match has_targets && !self.rules.has(OldRule::DedupOnTheWay) {
+                true => Blocked::Duplicate,
+                false => Blocked::ForGood,
+            });
         }
         if queues
             .iter()
@@ -236,11 +248,11 @@ impl StateMachine {
         }
         let full = |target: &QueueId| {
             let reserved = evictions.reserved.get(target).copied().unwrap_or_default();
-            let target = self.existing_queue(*target);
-            let more = reserved.plus(match is_delayed {
-                true => target.need_of_delayed(letter),
+            let more = reserved.plus(match self.replaces_on_arrival(queue, reason, *target) {
+                true => self.need_of_successor(*target, letter),
                 false => Tally::of(letter),
             });
+            let target = self.existing_queue(*target);
             target.head.settings.placement.is_some()
                 || target.is_sealed()
                 || target.limit_against(more, Tally::default()).is_some()
@@ -262,6 +274,7 @@ impl StateMachine {
             targets,
             flows,
             fields,
+            arrival,
         })
     }
 
@@ -363,6 +376,7 @@ impl StateMachine {
             targets,
             flows,
             fields,
+            arrival,
         }: &DeadLetterRoute,
         evictions: &mut Evictions,
     ) {
@@ -406,27 +420,29 @@ impl StateMachine {
         }
         for target in targets {
             let mut letter = letter.clone();
-            let replaces = is_delayed && self.existing_queue(*target).head.settings.replaces();
-            if replaces && letter.is_cancel() {
+            let replaces = self.replaces_on_arrival(queue, reason, *target);
+            let is_cancel = letter.is_cancel();
+            letter.leave_queue();
+            self.note_arrival(*target, &mut letter, *arrival);
+            if replaces && is_cancel {
                 evictions.release(*target, tally);
                 self.apply_cancel(*target, &letter);
                 self.drop_content(letter.content());
                 continue;
             }
-            letter.leave_queue();
+            if is_cancel && self.passes_cancels_on(*target) {
+                letter.succession_mut().is_cancel = true;
+            }
             let predecessors = replaces.then(|| self.make_room_for(*target, &mut letter, &group, evictions));
             if !replaces {
                 self.evict_to_fit(*target, tally, evictions);
             }
             evictions.release(*target, tally);
             letter.expires_at = (letter.expires_at).min(self.life_end(*target, self.now, Millis(0)));
-            if is_delayed {
-                self.remember_arrival(*target, &letter);
-            }
             let from = from.clone();
             self.emit_event(*target, letter.id, Change::Arrived { from, removal });
             let position = self.insert_successor(*target, letter, &group, predecessors.as_ref());
-            if let Some(fields) = fields {
+            if let Some((position, fields)) = position.zip(fields.as_ref()) {
                 self.keep_fields(*target, position, fields);
             }
         }
@@ -480,6 +496,10 @@ impl StateMachine {
             Err(Blocked::ForGood | Blocked::Alone | Blocked::NoTarget { .. })
                 if self.existing_queue(queue).head.settings.is_backlog_queue() =>
             {
+                self.remove(queue, position, RemovalReason::Dropped);
+                self.retry_now(queue, position + 1, passed_over);
+            }
+            Err(Blocked::Duplicate) => {
                 self.remove(queue, position, RemovalReason::Dropped);
                 self.retry_now(queue, position + 1, passed_over);
             }
@@ -614,7 +634,7 @@ impl Record {
         let attempts = u32::from(self.failures);
         let last_error = self.last_error().to_owned();
         let extra = self.extra_mut();
-        extra.dead_letter = Some(DeadLetter {
+        extra.dead_letter = Some(Box::new(DeadLetter {
             origin,
             origin_id,
             reason,
@@ -622,7 +642,7 @@ impl Record {
             first_error: std::mem::take(&mut extra.first_error),
             last_error,
             at,
-        });
+        }));
         extra.deaths.push(origin_id);
         extra.redrive = None;
         self.failures = 0;

@@ -2,31 +2,41 @@
 //!
 //! Each queue and each exchange has a [`Window`] of recent ids. An exchange does not route a message whose id is in its
 //! window, and a queue does not accept its copy. If no queue is left, the message is reported as a duplicate. The state
-//! of the original message is known even after it has left, because every removal updates the windows. Only publishes
-//! are deduplicated, those in a delay queue when they leave it. Dead-lettered and moved messages keep their ids, but are not checked.
+//! of the original message is known even after it has left, because every removal updates the windows. Publishes are
+//! deduplicated, and so are delayed messages when they [arrive](transit). Other dead letters and moved messages keep their ids, but
+//! are not checked.
 //!
-//! A queue with a `dedup_header` does not use its window for messages with that header. Their ids are taken while a
-//! message with the same id is ready, delayed or leased. A queue that [replaces](replace) has no duplicates.
+//! An id means "the same message", or else it is a *key* that different messages share. It is a key for all targets of a message if
+//! one of them [replaces](replace), and then only its [marks](id) can show a repeat. A queue with a `dedup_header` does not use its
+//! window for messages with that header. Their ids are taken while a message with the same id is ready, delayed or leased.
 
+pub(crate) mod id;
+mod newest;
 mod replace;
+mod transit;
 mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quorate_mutants::{elsewhere_ms, mutant};
 
-use crate::command::{NewMessage, RoutingFields};
+use crate::command::NewMessage;
 use crate::event::Change;
-use crate::exchange::{Exchange, ExchangeId, Exchanges};
+use crate::exchange::{Exchange, ExchangeId, Exchanges, Headers};
 use crate::ids::{Millis, QueueId};
+use crate::legacy::OldRule;
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
 use crate::message::publish::Plan;
 use crate::outcome::{Duplicate, MessageState, RemovalReason};
 use crate::queue::{Queue, Record, State};
 
+use id::DedupId;
+pub(crate) use newest::{Newest, NewestByKey};
 use replace::PendingReplacements;
 pub(crate) use replace::Succession;
+pub(crate) use transit::{Arrival, KeysInTransit, Transit};
 use window::PendingWindow;
 pub(crate) use window::{DedupEntry, Original, Span, Window};
 
@@ -51,6 +61,21 @@ pub(crate) struct DedupHits {
     known_to_queues: Vec<(u32, QueueId, Original)>,
     /// Messages that the exchange must remember, each with the first queue that accepts it.
     new: Vec<(u32, QueueId)>,
+    /// Messages whose id is a key for one of their targets, and so for the others.
+    keys: BTreeSet<u32>,
+    /// The duplicates that queues accept in order to pass them on.
+    passed_on: BTreeSet<(QueueId, u32)>,
+}
+
+/// What a queue compares a message with.
+#[derive(Clone, Copy)]
+enum Comparison<'a> {
+    /// It is no duplicate of anything.
+    Never,
+    /// The ids in its window, with this text.
+    Window(&'a str),
+    /// The ids of its ready, delayed and leased messages, with this text.
+    Queued(&'a str),
 }
 
 impl NewMessage {
@@ -74,50 +99,41 @@ impl StateMachine {
         });
         let mut not_taken = BTreeSet::new();
         for (place, queues) in plan.queues_by_place() {
-            let message = &plan.messages[place as usize];
-            let Some(dedup_id) = message.dedup_id() else {
-                continue;
-            };
-            let known = self.known_to_exchange(plan.dedup_hits.exchange, dedup_id, pending_ids);
-            if let Some(known) = known {
-                plan.dedup_hits.known_to_exchange.push((place, known));
-                plan.duplicates.push(known.as_duplicate(place));
-                not_taken.extend(queues.iter().map(|queue| (*queue, place)));
-                continue;
-            }
-            let knowing = queues
-                .iter()
-                .filter_map(|queue| Some((*queue, self.known_to_queue(*queue, message, pending_ids)?)));
-            let knowing: BTreeMap<QueueId, Original> = knowing.collect();
-            for (queue, known) in &knowing {
-                plan.dedup_hits.known_to_queues.push((place, *queue, *known));
-                not_taken.insert((*queue, place));
-            }
-            let taking: Vec<QueueId> = queues
-                .into_iter()
-                .filter(|queue| !knowing.contains_key(queue))
-                .collect();
-            match (taking.first(), knowing.first_key_value()) {
-                (Some(first), _) => self.pending(plan, place, *first, &taking, pending_ids),
-                (None, Some((_, known))) => plan.duplicates.push(known.as_duplicate(place)),
-                (None, None) => {}
-            }
+            let duplicate = self.deduplicate_one(plan, place, &queues, pending_ids, &mut not_taken);
+            plan.duplicates.extend(duplicate);
         }
         plan.withdraw(&not_taken);
     }
 
-    /// Records a message's id as pending for the queues that will accept it.
-    fn pending(
+    /// Adds the copies that their queues drop to `not_taken`. Returns the duplicate if those are all.
+    fn deduplicate_one(
         &self,
         plan: &mut Plan<'_>,
         place: u32,
-        first: QueueId,
-        taking: &[QueueId],
+        queues: &[QueueId],
         pending_ids: &mut PendingIds,
-    ) {
+        not_taken: &mut BTreeSet<(QueueId, u32)>,
+    ) -> Option<Duplicate> {
         let message = &plan.messages[place as usize];
-        let dedup_id = message.dedup_id().expect("it is looked at because it has one");
-        let known = |queue| Original {
+        let (fields, dedup_id) = message.routing_fields.as_deref().zip(message.dedup_id())?;
+        let headers = Headers {
+            values: &fields.headers,
+            shortened: false,
+        };
+        let is_key = (queues.len() > 1 || plan.dedup_hits.exchange.is_some())
+            && self.is_key_for(queues.iter().copied(), message.ttl, &fields.routing_key, headers);
+        plan.dedup_hits.keys.extend(is_key.then_some(place));
+        let identity = DedupId::under(self.rules, dedup_id).identity(is_key);
+        let in_exchange = plan.dedup_hits.exchange.zip(identity);
+        if let Some((exchange, identity)) = in_exchange
+            && let Some(known) = self.known_to_exchange(exchange, identity, pending_ids)
+        {
+            plan.dedup_hits.known_to_exchange.push((place, known));
+            not_taken.extend(queues.iter().map(|queue| (*queue, place)));
+            return Some(known.as_duplicate(place));
+        }
+
+        let as_original = |queue| Original {
             first: plan.id(self.index, place),
             state: match self.due(message) {
                 None => MessageState::Ready,
@@ -125,51 +141,94 @@ impl StateMachine {
             },
             queue,
         };
-        for queue in (taking.iter()).filter(|queue| !self.existing_queue(**queue).head.settings.replaces()) {
-            pending_ids
-                .queues
-                .entry(*queue)
-                .or_default()
-                .note(dedup_id, known(*queue));
+        let (mut first_taking, mut hits, mut passed_on) = (None, Vec::new(), Vec::new());
+        for &queue in queues {
+            let comparison = self.comparison_of_new(queue, message, is_key);
+            match (self.known_to_queue(queue, comparison, pending_ids), comparison) {
+                (Some(known), Comparison::Window(_))
+                    if !is_key && self.passes_duplicate_on(queue, message.ttl, &known) =>
+                {
+                    passed_on.push((queue, place));
+                }
+                (Some(known), _) => {
+                    hits.push((place, queue, known));
+                    not_taken.insert((queue, place));
+                    continue;
+                }
+                (None, Comparison::Window(text) | Comparison::Queued(text)) => {
+                    let pending = pending_ids.queues.entry(queue).or_default();
+                    pending.note(text, as_original(queue));
+                }
+                (None, Comparison::Never) => {}
+            }
+            first_taking = first_taking.or(Some(queue));
         }
-        if let Some(exchange) = plan.dedup_hits.exchange {
-            pending_ids
-                .exchanges
-                .entry(exchange)
-                .or_default()
-                .note(dedup_id, known(first));
+        if let Some(((exchange, identity), first)) = in_exchange.zip(first_taking) {
+            let pending = pending_ids.exchanges.entry(exchange).or_default();
+            pending.note(identity, as_original(first));
             plan.dedup_hits.new.push((place, first));
+        }
+        let first_hit = hits.first().filter(|_| first_taking.is_none());
+        let duplicate = first_hit.map(|(.., known)| known.as_duplicate(place));
+        plan.dedup_hits.known_to_queues.append(&mut hits);
+        plan.dedup_hits.passed_on.extend(passed_on);
+        duplicate
+    }
+
+    fn comparison_of_new<'a>(&self, queue: QueueId, message: &'a NewMessage, is_key: bool) -> Comparison<'a> {
+        match message.routing_fields.as_deref().zip(message.dedup_id()) {
+            Some((fields, dedup_id)) => {
+                self.comparison(queue, dedup_id, |name| fields.headers.contains_key(name), is_key)
+            }
+            None => Comparison::Never,
+        }
+    }
+
+    /// `is_key` says that the id is a key for another target.
+    fn comparison<'a>(
+        &self,
+        queue: QueueId,
+        dedup_id: &'a str,
+        has_header: impl FnOnce(&str) -> bool,
+        is_key: bool,
+    ) -> Comparison<'a> {
+        let settings = &self.existing_queue(queue).head.settings;
+        let id = DedupId::under(self.rules, dedup_id);
+        match &settings.dedup_header {
+            Some(name) if !settings.replaces() && (id.marks.is_of_plugin || has_header(name)) => {
+                // A retry is published while the message that it retries is still leased.
+                Comparison::Queued(id.marks.origin.map_or(id.key, |_| id.text))
+            }
+            _ => (id.identity(is_key || settings.replaces())).map_or(Comparison::Never, Comparison::Window),
         }
     }
 
     fn known_to_exchange(
         &self,
-        id: Option<ExchangeId>,
-        dedup_id: &str,
+        id: ExchangeId,
+        identity: &str,
         pending_ids: &PendingIds,
     ) -> Option<Original> {
-        let id = id?;
         let exchange = self.exchanges.existing(id);
         let span = exchange.head.settings.dedup();
-        self.known(&exchange.dedup, span, dedup_id, pending_ids.exchanges.get(&id))
+        self.known(&exchange.dedup, span, identity, pending_ids.exchanges.get(&id))
     }
 
     fn known_to_queue(
         &self,
         id: QueueId,
-        message: &NewMessage,
+        comparison: Comparison<'_>,
         pending_ids: &PendingIds,
     ) -> Option<Original> {
-        let (queue, dedup_id) = (self.existing_queue(id), message.dedup_id()?);
-        if queue.head.settings.replaces() {
-            return None;
-        }
+        let queue = self.existing_queue(id);
         let (span, pending) = (queue.head.settings.dedup(), pending_ids.queues.get(&id));
-        if queue.uses_window_for(message) {
-            return self.known(&queue.dedup, span, dedup_id, pending);
-        }
+        let dedup_id = match comparison {
+            Comparison::Never => return None,
+            Comparison::Window(identity) => return self.known(&queue.dedup, span, identity, pending),
+            Comparison::Queued(dedup_id) => dedup_id,
+        };
         // The last is enough: while it was in the queue, no publish added another.
-        let last = queue.last_with_dedup_id(dedup_id);
+        let last = self.last_with_dedup_id(id, dedup_id);
         let last = last.filter(|position| !pending_ids.leaving.contains(&(id, *position)));
         let live = last.and_then(|position| queue.records.get(position));
         let live = live.filter(|record| !matches!(record.state, State::Dead { .. }));
@@ -179,6 +238,12 @@ impl StateMachine {
             queue: id,
         });
         queued.or_else(|| pending?.get(dedup_id, span))
+    }
+
+    /// Where the message is that was published with a dedup id last, as apply finds it.
+    pub(crate) fn last_with_dedup_id(&self, queue: QueueId, dedup_id: &str) -> Option<u64> {
+        let with_marks = !self.rules.has(OldRule::DedupIdsWithoutMarks);
+        self.existing_queue(queue).lookup.last(dedup_id, with_marks)
     }
 
     /// The original message with this id, if the id is in the window once the pending ids are added.
@@ -226,31 +291,34 @@ impl StateMachine {
         }
     }
 
-    /// Adds a published message's dedup id to its queue's window.
-    pub(crate) fn remember_in_queue(&mut self, id: QueueId, record: &Record, message: &NewMessage) {
-        let Some(dedup_id) = record
-            .dedup_id()
-            .filter(|_| self.existing_queue(id).uses_window_for(message))
-        else {
+    /// Deduplicates a message of a plan that is about to enter a queue, which does not drop it.
+    pub(crate) fn note_publish(&mut self, queue: QueueId, record: &mut Record, plan: &Plan<'_>, place: u32) {
+        if record.dedup_id().is_none() {
+            return;
+        }
+        let message = &plan.messages[place as usize];
+        let is_key = plan.dedup_hits.keys.contains(&place);
+        let transit = match plan.dedup_hits.passed_on.contains(&(queue, place)) {
+            true => Transit::Duplicate,
+            false if is_key => Transit::Checked,
+            false => Transit::Unchecked,
+        };
+        if transit != Transit::Duplicate {
+            self.remember_in_queue(queue, record, self.comparison_of_new(queue, message, is_key));
+        }
+        self.begin_transit(queue, record, message.ttl, transit);
+    }
+
+    /// Adds a message to its queue's window, if the queue compares it with that.
+    fn remember_in_queue(&mut self, id: QueueId, record: &Record, comparison: Comparison<'_>) {
+        let Comparison::Window(identity) = comparison else {
             return;
         };
-        let remembered = DedupEntry::new(dedup_id.clone(), record.id, id, self.now);
+        let remembered = DedupEntry::new(record.shared_part_of_dedup_id(identity), record.id, id, self.now);
         self.change_queue_window(id, |queue| {
             let span = queue.head.settings.dedup();
             queue.dedup.remember(remembered, span);
         });
-    }
-
-    /// Whether a queue would drop a message that comes from a delay queue.
-    pub(crate) fn is_duplicate_in(&self, queue: QueueId, record: &Record) -> bool {
-        let message = self.existing_queue(queue).as_new(record);
-        self.known_to_queue(queue, &message, &PendingIds::default())
-            .is_some()
-    }
-
-    /// Adds the dedup id of such a message to the window of a queue that it enters.
-    pub(crate) fn remember_arrival(&mut self, queue: QueueId, record: &Record) {
-        self.remember_in_queue(queue, record, &self.existing_queue(queue).as_new(record));
     }
 
     /// Changes a queue's window or its settings, and updates its deadline.
@@ -293,8 +361,9 @@ impl StateMachine {
         }
         for (place, queue) in &dedup_hits.new {
             let dedup_id = plan.messages[*place as usize].dedup_id().unwrap_or_default();
+            let identity = DedupId::under(self.rules, dedup_id).identity(dedup_hits.keys.contains(place));
             let message = plan.id(self.index, *place);
-            let remembered = DedupEntry::new(dedup_id.into(), message, *queue, self.now);
+            let remembered = DedupEntry::new(identity.unwrap_or_default().into(), message, *queue, self.now);
             self.change_exchange_window(id, |exchange| {
                 let span = exchange.head.settings.dedup();
                 exchange.dedup.remember(remembered, span);
@@ -303,30 +372,16 @@ impl StateMachine {
     }
 }
 
-impl Queue {
-    /// A message as deduplication sees it. Its headers are not in memory, so its id counts as that of the `dedup_header`.
-    fn as_new(&self, record: &Record) -> NewMessage {
-        let header = self.head.settings.dedup_header.iter();
-        let fields = record.dedup_id().map(|id| RoutingFields {
-            dedup_id: id.to_string(),
-            headers: header.map(|name| (name.clone(), String::new())).collect(),
-            ..RoutingFields::default()
-        });
-        NewMessage {
-            routing_fields: fields.map(Box::new),
-            ..NewMessage::default()
-        }
+impl Record {
+    /// Its dedup id as the publisher gave it; empty if it has none.
+    pub(crate) fn published_dedup_id(&self) -> &str {
+        self.dedup_id().map_or("", |id| id::dedup_id_without_marks(id))
     }
 
-    fn uses_window_for(&self, message: &NewMessage) -> bool {
-        let header = self
-            .head
-            .settings
-            .dedup_header
-            .as_ref()
-            .zip(message.routing_fields.as_ref());
-        !self.head.settings.replaces()
-            && header.is_none_or(|(name, fields)| !fields.headers.contains_key(name))
+    /// Its dedup id, with or without the marks, in an allocation that it shares if it can.
+    fn shared_part_of_dedup_id(&self, part: &str) -> Arc<str> {
+        let whole = self.dedup_id().filter(|whole| ***whole == *part);
+        whole.map_or_else(|| part.into(), Arc::clone)
     }
 }
 

@@ -4,6 +4,8 @@
 //! A leased message stays, and gets a *successor*. That also ends its TTL, so every path that returns a lease removes it. A
 //! *cancel* does the same as a publish, but does not enter the queue.
 //!
+//! A message that is older than one that the queue has had [replaces nothing](super::newest), and is itself replaced.
+//!
 //! A plan reserves only the capacity that its messages need beyond the messages that they replace.
 
 use std::collections::BTreeMap;
@@ -12,9 +14,12 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
+use super::id::DedupId;
 use crate::command::{DEDUP_CANCEL_HEADER, DedupMode, NewMessage, Overflow, Settings, means_cancel};
 use crate::event::Change;
 use crate::ids::{MessageId, Millis, QueueId, Timestamp};
+use crate::legacy::{OldRule, Rules};
+use crate::limits::REPLACED_AT_ONCE_MAX;
 use crate::machine::state_machine::StateMachine;
 use crate::message::publish::Plan;
 use crate::outcome::{Rejection, RemovalReason};
@@ -33,7 +38,7 @@ pub(crate) struct Succession {
     pub(crate) turn_published_at: Timestamp,
     /// The first message that was published with its id during its lease.
     pub(crate) successor: Option<MessageId>,
-    /// It waits in a delay queue, and is a cancel for the queues that it then reaches.
+    /// It is a cancel for the replacing queues that it reaches after a delay.
     pub(crate) is_cancel: bool,
 }
 
@@ -57,6 +62,8 @@ pub(crate) struct Predecessors {
     pub(crate) newest: Option<MessageId>,
     first_published_at: Option<Timestamp>,
     turn: Option<Turn>,
+    /// A newer message or cancel. If there is one, the message has replaced nothing.
+    newer: Option<MessageId>,
 }
 
 impl Settings {
@@ -80,18 +87,16 @@ impl NewMessage {
 
 impl Record {
     pub(crate) fn succession(&self) -> Option<Succession> {
-        self.extra.as_ref()?.succession.as_deref().copied()
+        self.extra.as_ref()?.succession
     }
 
     pub(crate) fn succession_mut(&mut self) -> &mut Succession {
         let published_at = self.published_at;
-        self.extra_mut().succession.get_or_insert_with(|| {
-            Box::new(Succession {
-                first_published_at: published_at,
-                turn_published_at: published_at,
-                successor: None,
-                is_cancel: false,
-            })
+        self.extra_mut().succession.get_or_insert(Succession {
+            first_published_at: published_at,
+            turn_published_at: published_at,
+            successor: None,
+            is_cancel: false,
         })
     }
 
@@ -99,7 +104,7 @@ impl Record {
         self.succession()?.successor
     }
 
-    /// Whether it is a cancel in a delay queue.
+    /// Whether it is a cancel that waits in a queue that does not replace.
     pub(crate) fn is_cancel(&self) -> bool {
         self.succession().is_some_and(|succession| succession.is_cancel)
     }
@@ -121,29 +126,38 @@ impl Record {
 }
 
 impl Queue {
-    /// The capacity that replacing the messages with an id frees. A drop-head queue counts its ready messages as free already.
-    fn freed_by(&self, dedup_id: &Arc<str>) -> Tally {
-        let records = (self.lookup.replaceable(dedup_id)).filter_map(|position| self.records.get(position));
+    /// The positions of the messages that one with this dedup id replaces.
+    fn predecessors<'a>(&'a self, dedup_id: &'a str, rules: Rules) -> impl Iterator<Item = u64> + 'a {
+        let key = DedupId::under(rules, dedup_id).replacement_key();
+        let with_marks = !rules.has(OldRule::DedupIdsWithoutMarks);
+        (key.into_iter()).flat_map(move |key| self.lookup.replaceable(key, with_marks))
+    }
+
+    /// The capacity that a message with this dedup id frees at once. A drop-head queue counts its ready messages as free already.
+    fn freed_by(&self, dedup_id: &str, rules: Rules) -> Tally {
+        let positions = self.predecessors(dedup_id, rules).take(replaced_at_once(rules));
+        let records = positions.filter_map(|position| self.records.get(position));
         let freeing = records.filter(|record| match record.state {
-            State::Ready => self.head.settings.overflow == Overflow::Reject,
+            State::Ready => self.head.settings.length_overflow() == Overflow::Reject,
             State::Delayed { .. } => true,
             State::Leased(_) | State::Dead { .. } => false,
         });
         freeing.map(Tally::of).sum()
     }
-
-    /// The capacity that a message from a delay queue needs here.
-    pub(crate) fn need_of_delayed(&self, record: &Record) -> Tally {
-        match record.dedup_id() {
-            _ if !self.head.settings.replaces() => Tally::of(record),
-            _ if record.is_cancel() => Tally::default(),
-            None => Tally::of(record),
-            Some(dedup_id) => Tally::of(record).beyond(self.freed_by(dedup_id)),
-        }
-    }
 }
 
 impl StateMachine {
+    /// The capacity that a dead letter needs in a queue in which it replaces.
+    pub(crate) fn need_of_successor(&self, queue: QueueId, letter: &Record) -> Tally {
+        match letter.dedup_id() {
+            _ if letter.is_cancel() || self.newer_than(queue, letter).is_some() => Tally::default(),
+            None => Tally::of(letter),
+            Some(dedup_id) => {
+                Tally::of(letter).beyond(self.existing_queue(queue).freed_by(dedup_id, self.rules))
+            }
+        }
+    }
+
     /// Sets what a plan needs of each queue that replaces.
     pub(crate) fn plan_replacements(
         &self,
@@ -156,7 +170,8 @@ impl StateMachine {
             let (queue, mut freed) = (self.existing_queue(id), Tally::default());
             for place in plan.places_in(id) {
                 let (message, tally) = (&plan.messages[place as usize], plan.tally(place));
-                let Some(dedup_id) = message.dedup_id().map(Arc::from) else {
+                let dedup_id = message.dedup_id().map(|text| DedupId::under(self.rules, text));
+                let Some(key) = dedup_id.and_then(DedupId::replacement_key) else {
                     if message.is_cancel() {
                         let problem = format!("a message with {DEDUP_CANCEL_HEADER} needs the id to cancel");
                         return Err(invalid("dedup_id", problem));
@@ -168,8 +183,8 @@ impl StateMachine {
                 } else {
                     tally
                 };
-                let replaced = pending.insert((id, Arc::clone(&dedup_id)), waiting);
-                let replaced = replaced.unwrap_or_else(|| queue.freed_by(&dedup_id));
+                let replaced = pending.insert((id, key.into()), waiting);
+                let replaced = replaced.unwrap_or_else(|| queue.freed_by(key, self.rules));
                 freed = freed.plus(replaced).plus(tally.minus(waiting));
             }
             plan.replacing.insert(id, all.beyond(freed));
@@ -189,7 +204,9 @@ impl StateMachine {
         // A group that loses its last message would lose its turn.
         record.group = self.existing_queue_mut(queue).join_group(group);
         let predecessors = self.replace(queue, record);
-        self.evict_to_fit(queue, Tally::of(record), evictions);
+        if predecessors.newer.is_none() {
+            self.evict_to_fit(queue, Tally::of(record), evictions);
+        }
         if let Some(first) = predecessors.first_published_at {
             record.succession_mut().first_published_at = first;
         }
@@ -214,16 +231,17 @@ impl StateMachine {
         }
     }
 
-    /// Inserts a record, with the result of [`make_room_for`](Self::make_room_for) if its queue replaces. Returns its position.
+    /// Inserts a record, with the result of [`make_room_for`](Self::make_room_for) if its queue replaces. Returns its position,
+    /// or None if a newer message has replaced it at once.
     pub(crate) fn insert_successor(
         &mut self,
         queue: QueueId,
         mut record: Record,
         group: &str,
         predecessors: Option<&Predecessors>,
-    ) -> u64 {
+    ) -> Option<u64> {
         let Some(predecessors) = predecessors else {
-            return self.insert_at(queue, None, record, group);
+            return Some(self.insert_at(queue, None, record, group));
         };
         let turn = predecessors.turn.filter(|_| record.state == State::Ready);
         if let Some(turn) = turn {
@@ -233,29 +251,59 @@ impl StateMachine {
         }
         let joined = record.group;
         let position = self.insert_at(queue, turn.map(|turn| turn.position), record, group);
-        let queue = self.existing_queue_mut(queue);
-        queue.groups.leave(joined);
-        if let Some(turn) = turn {
-            queue.set_due_time(position, turn.due_at);
+        self.existing_queue_mut(queue).groups.leave(joined);
+        if let Some(newer) = predecessors.newer {
+            self.remove_replaced(queue, position, newer);
+            return None;
         }
-        position
+        if let Some(turn) = turn {
+            self.existing_queue_mut(queue).set_due_time(position, turn.due_at);
+        }
+        Some(position)
     }
 
     /// Replaces the messages with the dedup id of a cancel. Returns the newest that was removed.
     pub(crate) fn apply_cancel(&mut self, queue: QueueId, cancel: &Record) -> Option<MessageId> {
-        let dedup_id = cancel.dedup_id().map_or_default(ToString::to_string);
+        let dedup_id = cancel.published_dedup_id().to_owned();
         self.emit_event(queue, cancel.id, Change::Cancel { dedup_id });
-        self.replace(queue, cancel).newest
+        let predecessors = self.replace(queue, cancel);
+        if predecessors.newer.is_none() {
+            self.remember_newest(queue, cancel);
+        }
+        predecessors.newest
+    }
+
+    /// A message or a cancel that a queue has had, and that is newer than a record.
+    fn newer_than(&self, queue: QueueId, record: &Record) -> Option<MessageId> {
+        (!self.rules.has(OldRule::ArrivalOrderReplaces))
+            .then(|| self.existing_queue(queue).newer_than(record))?
     }
 
     fn replace(&mut self, id: QueueId, successor: &Record) -> Predecessors {
-        let mut predecessors = Predecessors::default();
-        let lookup = &self.existing_queue(id).lookup;
-        let positions = (successor.dedup_id().into_iter()).flat_map(|dedup_id| lookup.replaceable(dedup_id));
-        for position in Vec::from_iter(positions) {
+        // A first publish is the newest, even if a move has brought messages from a group whose clock was ahead.
+        let is_retry = |dedup_id: &Arc<str>| DedupId::parse(dedup_id).marks.origin.is_some();
+        let may_be_older = successor.arrived().is_some() || successor.dedup_id().is_some_and(is_retry);
+        let mut predecessors = Predecessors {
+            newer: may_be_older.then(|| self.newer_than(id, successor)).flatten(),
+            ..Predecessors::default()
+        };
+        let Some(dedup_id) = successor.dedup_id().filter(|_| predecessors.newer.is_none()) else {
+            return predecessors;
+        };
+        let mut found = self.existing_queue(id).predecessors(dedup_id, self.rules);
+        let positions = Vec::from_iter(found.by_ref().take(replaced_at_once(self.rules)));
+        let has_more = found.next().is_some();
+        drop(found);
+        if let Some(key) = successor.replacement_key() {
+            self.existing_queue_mut(id).newest.forget(key);
+        }
+        if has_more {
+            self.defer_replacing(id, successor);
+        }
+        for position in positions {
             let (queue, record) = (self.existing_queue(id), self.record(id, position));
             if record.lease().is_some() {
-                self.set_successor(id, position, successor.id);
+                self.replace_at(id, position, successor.id);
                 continue;
             }
             let is_alike = (record.priority, record.group) == (successor.priority, successor.group);
@@ -278,8 +326,11 @@ impl StateMachine {
         predecessors
     }
 
-    fn set_successor(&mut self, queue: QueueId, position: u64, successor: MessageId) {
-        if !mutant!("replaced-lease-returns") {
+    /// Removes a waiting message, or gives a leased one its successor.
+    pub(super) fn replace_at(&mut self, queue: QueueId, position: u64, successor: MessageId) {
+        if self.record(queue, position).lease().is_none() {
+            self.remove_replaced(queue, position, successor);
+        } else if !mutant!("replaced-lease-returns") {
             self.change(queue, position, |record| {
                 record.succession_mut().successor = Some(successor);
                 record.expires_at = LONG_AGO;
@@ -297,5 +348,12 @@ impl StateMachine {
         self.drop_content(record.content());
         // Replacements leave a few records in many pages, which a consumer would empty one after another.
         self.existing_queue_mut(queue).records.shrink_page(position);
+    }
+}
+
+fn replaced_at_once(rules: Rules) -> usize {
+    match rules.has(OldRule::BacklogReplacedAtOnce) {
+        true => usize::MAX,
+        false => REPLACED_AT_ONCE_MAX,
     }
 }

@@ -154,12 +154,17 @@ impl Window {
 
     /// A message left a queue.
     pub(crate) fn left(&mut self, queue: QueueId, record: &Record, removal: RemovalReason) {
-        let number = record.dedup_id().and_then(|id| self.by_id.get(id));
-        let found = number.and_then(|number| self.remembered.get_mut(*number));
-        if let Some(found) = found
-            && (found.first, found.queue) == (record.id, queue)
-        {
-            found.removal = Some(removal);
+        let Some(dedup_id) = record.dedup_id() else {
+            return;
+        };
+        let key = Some(record.published_dedup_id()).filter(|key| key.len() < dedup_id.len());
+        for identity in key.into_iter().chain([&**dedup_id]) {
+            let number = self.by_id.get(identity);
+            if let Some(found) = number.and_then(|number| self.remembered.get_mut(*number))
+                && (found.first, found.queue) == (record.id, queue)
+            {
+                found.removal = Some(removal);
+            }
         }
     }
 

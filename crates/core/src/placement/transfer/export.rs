@@ -31,6 +31,7 @@ enum Part {
     Buckets,
     Consumers,
     Turns,
+    Newest,
 }
 
 /// Pieces, each with its number among those of its owner.
@@ -46,7 +47,7 @@ impl StateMachine {
             if is_full
                 && !matches!(
                     piece,
-                    Piece::Marks(..) | Piece::Succession(..) | Piece::Replaced(..)
+                    Piece::Marks(..) | Piece::Succession(..) | Piece::Replaced(..) | Piece::Transit(..)
                 )
             {
                 page.next = Some(cursor);
@@ -82,6 +83,7 @@ impl StateMachine {
             .chain(of_queues(Part::Buckets))
             .chain(of_queues(Part::Consumers))
             .chain(of_queues(Part::Turns))
+            .chain(of_queues(Part::Newest))
     }
 
     /// One part of a queue's state, from the piece with the number `start` on.
@@ -110,6 +112,7 @@ impl StateMachine {
                 },
             records,
             dedup,
+            newest,
             stream,
             buckets,
             // `Message::of` reads these.
@@ -179,6 +182,10 @@ impl StateMachine {
                 let turns = queue.turns_from(start);
                 Box::new(turns.map(move |(number, group, lead)| (number, Piece::Turn(id, group, lead))))
             }
+            Part::Newest => {
+                let entries = newest.entries().iter_from(start);
+                Box::new(entries.map(move |(number, entry)| (number, Piece::Newest(id, entry.clone()))))
+            }
             Part::ExchangeDedupIds | Part::Requests => Box::new(std::iter::empty()),
         }
     }
@@ -199,9 +206,11 @@ impl StateMachine {
         let marks =
             (suspect.is_some() || is_replayed).then_some(Piece::Marks(id, record.id, suspect, is_replayed));
         let succession = (record.succession()).map(|succession| Piece::Succession(id, record.id, succession));
+        let transit = (record.transit()).map(|transit| Piece::Transit(id, record.id, transit));
         std::iter::once(Piece::Message(id, Box::new(message)))
             .chain(marks)
             .chain(succession)
+            .chain(transit)
     }
 
     /// A shard does not know which of its exchanges move. The target ignores the others.
@@ -284,10 +293,9 @@ impl Message {
             lease.token_position = None;
         }
         let annotations = copy
-            .extra
-            .as_deref_mut()
+            .existing_extra_mut()
             .and_then(|extra| extra.annotations.take());
-        let history = copy.extra.as_deref_mut().and_then(|extra| {
+        let history = copy.existing_extra_mut().and_then(|extra| {
             let Extra {
                 // These are not encoded with their record.
                 history,
@@ -298,6 +306,7 @@ impl Message {
                 suspect,
                 is_replayed,
                 succession,
+                transit,
                 // These stay in the record.
                 redrive: _,
                 dedup_id: _,
@@ -308,7 +317,8 @@ impl Message {
                 dead_letter: _,
                 deaths: _,
             } = extra;
-            (*arrived, *suspect, *is_replayed, *succession) = (None, None, false, None);
+            (*arrived, *suspect, *is_replayed) = (None, None, false);
+            (*succession, *transit) = (None, None);
             history.take()
         });
         Self {

@@ -9,7 +9,7 @@ use crate::ids::{MessageId, QueueId, RequestId};
 use crate::legacy::OldRule;
 use crate::machine::requests::{Admission, Executed};
 use crate::machine::state_machine::{Contents, StateMachine};
-use crate::message::dedup::{DedupEntry, Succession};
+use crate::message::dedup::{DedupEntry, Succession, Transit};
 use crate::outcome::{Outcome, Rejection, RemovalReason};
 use crate::placement::PARTITION_BITS;
 use crate::queue::{Queue, State, Totals, invalid};
@@ -80,6 +80,8 @@ impl StateMachine {
                     });
                 }
                 Piece::Succession(id, message, succession) => self.import_succession(id, message, succession),
+                Piece::Transit(id, message, transit) => self.import_transit(id, message, transit),
+                Piece::Newest(id, newest) => self.merge_newest(id, newest),
                 Piece::Message(id, message) => self.import_message(id, *message, key),
                 Piece::QueueDedupId(id, entry) => self.import_queue_dedup_id(id, entry),
                 Piece::ExchangeDedupId(id, entry) => self.import_exchange_dedup_id(id, entry),
@@ -196,6 +198,17 @@ impl StateMachine {
         let position = self.existing_queue(queue).with_id(message).next_back();
         if let Some(position) = position {
             self.change(queue, position, |record| *record.succession_mut() = succession);
+        }
+    }
+
+    /// As [`import_marks`](Self::import_marks).
+    fn import_transit(&mut self, id: QueueId, message: MessageId, transit: Transit) {
+        let queue = self.queues.get_mut(&id).expect("the caller saw it");
+        let position = queue.with_id(message).next_back();
+        if let Some(record) = position.and_then(|position| queue.records.get_mut(position))
+            && record.extra_mut().transit.replace(transit).is_none()
+        {
+            self.in_transit.add(record);
         }
     }
 

@@ -16,7 +16,7 @@ use crate::delivery::poison::Suspect;
 use crate::entry::codec::annotated::AnnotatedHistory;
 use crate::exchange::ExchangeId;
 use crate::ids::{MessageId, QueueId, RequestId, ShardId, Timestamp};
-use crate::message::dedup::{DedupEntry, Succession};
+use crate::message::dedup::{DedupEntry, Newest, Succession, Transit};
 use crate::outcome::Reply;
 use crate::queue::{Record, State, Totals};
 use crate::rate_limit::CopiedBucket;
@@ -51,6 +51,9 @@ enum Piece {
     Succession(QueueId, MessageId, Succession),
     /// The count of replaced messages. It follows the totals, in the same page.
     Replaced(QueueId, u64),
+    /// It follows its message, in the same page.
+    Transit(QueueId, MessageId, Transit),
+    Newest(QueueId, Newest),
 }
 
 /// A record with what a queue keeps beside it.
@@ -220,7 +223,7 @@ impl Message {
             State::Delayed { until: at } | State::Dead { at, .. } => [Some(at), None],
             State::Leased(lease) => [Some(&mut lease.since), Some(&mut lease.until)],
         };
-        let of_extra = extra.iter_mut().flat_map(|extra| {
+        let of_extra = extra.iter_mut().map(Arc::make_mut).flat_map(|extra| {
             let letter = extra.dead_letter.iter_mut().map(|letter| &mut letter.at);
             letter.chain(extra.redrive.iter_mut().flat_map(|redrive| redrive.times_mut()))
         });
@@ -251,6 +254,8 @@ impl Piece {
             | Self::Turn(id, ..)
             | Self::Succession(id, ..)
             | Self::Replaced(id, _)
+            | Self::Transit(id, ..)
+            | Self::Newest(id, _)
             | Self::StreamHead(id, _) => Some(*id),
             Self::ExchangeDedupId(..) | Self::Request(..) | Self::Forgotten(_) => None,
         }
@@ -280,7 +285,11 @@ impl Piece {
                     timed_out.paused_until = timed_out.paused_until.map(time);
                 }
             }
-            Self::Marks(_, message, ..) => *message = id(*message),
+            Self::Marks(_, message, ..) | Self::Transit(_, message, _) => *message = id(*message),
+            Self::Newest(_, newest) => {
+                newest.message = id(newest.message);
+                newest.first_publish.at = time(newest.first_publish.at);
+            }
             Self::Succession(_, message, succession) => {
                 *message = id(*message);
                 succession.successor = succession.successor.map(id);

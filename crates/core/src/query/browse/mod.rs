@@ -320,7 +320,7 @@ impl StateMachine {
             lease,
             priority: record.priority,
             group: queue.groups.name(record.group).as_ref().to_owned(),
-            dedup_id: text(record.dedup_id().map(AsRef::as_ref)),
+            dedup_id: record.published_dedup_id().to_owned(),
             failures: u32::from(record.failures),
             grants: record.grants,
             published_at: record.published_at,
@@ -402,7 +402,7 @@ impl Filter {
             && self
                 .dedup_id
                 .as_ref()
-                .is_none_or(|id| record.dedup_id().is_some_and(|is| **is == **id))
+                .is_none_or(|id| record.dedup_id().is_some() && record.published_dedup_id() == id)
             && (self.reason.is_none() || self.reason == cause.map(|cause| cause.reason))
             && (self.redrive.is_none() || self.redrive == record.redrive().map(|redrive| redrive.began))
             && (!self.dead_letters_only || cause.is_some())

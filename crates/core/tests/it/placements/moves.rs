@@ -873,14 +873,18 @@ fn no_change_of_a_policy_puts_one_in_force_that_strands_dead_letters() {
     root.run(declare_exchange("dlx", placed_exchange("one")));
     let shield = |pattern| Policy {
         priority: 1,
-        ..policy("shield", pattern, patch!(length_max: 9))
+        definition: r#"{"max-length":9}"#.to_owned(),
+        ..policy("shield", pattern, patch!(ready_max: Some(9)))
     };
     root.run(Command::SetPolicy(shield("^local$").into()));
-    let outranked = policy(
-        "p",
-        "^local$",
-        patch!(dead_letter_exchange: Some(exchange("dlx"))),
-    );
+    let outranked = Policy {
+        definition: r#"{"dead-letter-exchange":"dlx"}"#.to_owned(),
+        ..policy(
+            "p",
+            "^local$",
+            patch!(dead_letter_exchange: Some(exchange("dlx"))),
+        )
+    };
     root.run(Command::SetPolicy(outranked.clone().into()));
 
     let advice = "policy 'p' in vhost '/' would take effect";

@@ -220,7 +220,8 @@ fn a_consumer_is_refused_under_a_policy_that_partitions_cannot_share() {
         priority: -1,
         ..hidden
     })));
-    root.run(set_policy("^split", patch!(), ExchangeSettingsPatch::default()));
+    let shield = patch!(single_active_consumer: false);
+    root.run(set_policy("^split", shield, ExchangeSettingsPatch::default()));
     root.declare("split", placed("three", patch!()));
     root.run(Command::ClearPolicy(policy_id()));
     root.assert_crosses(subscribe(ConsumerId(1), "split", 1, false));

@@ -242,6 +242,7 @@ impl Observer {
                 return Ok(());
             }
             Change::Arrived { .. } => {
+                self.count_other_id(event.queue);
                 let undone = entry.requests.iter().any(|request| {
                     matches!(
                         request.command,
@@ -501,7 +502,8 @@ impl Observer {
         if dedup_id.is_empty() {
             return Ok(());
         }
-        let Some(settings) = self.settings.get(&queue) else {
+        // A queue may pass a duplicate on to its dead-letter target. The model checks those.
+        let Some(settings) = (self.settings.get(&queue)).filter(|it| !it.has_dead_letter_target()) else {
             return Ok(());
         };
         let dedup_use = DedupUse {
@@ -510,10 +512,7 @@ impl Observer {
             count_max: settings.dedup_count_max.into(),
             others: 0,
         };
-        let of_queue = self.dedup_ids.range_mut((queue, String::new())..);
-        for (_, seen) in of_queue.take_while(|((other, _), _)| *other == queue) {
-            seen.others += 1;
-        }
+        self.count_other_id(queue);
         let before = self.dedup_ids.insert((queue, dedup_id.to_owned()), dedup_use);
         let known = before.filter(|seen| {
             // Itself among the others.
@@ -525,6 +524,14 @@ impl Observer {
                 self.now.0
             )
         })
+    }
+
+    /// The window of a queue may have taken one more id.
+    fn count_other_id(&mut self, queue: QueueId) {
+        let of_queue = self.dedup_ids.range_mut((queue, String::new())..);
+        for (_, seen) in of_queue.take_while(|((other, _), _)| *other == queue) {
+            seen.others += 1;
+        }
     }
 
     // ------------------------------------------------------- what is told afterwards

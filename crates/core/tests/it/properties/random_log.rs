@@ -11,9 +11,9 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::{
-    Binding, Command, DEDUP_CANCEL_HEADER, DedupMode, Destination, ExchangeKind, ExchangeSettingsPatch,
-    HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector,
-    SettingsPatch, Settlement, StoredFields, Target, Verdict,
+    Binding, Command, DEDUP_CANCEL_HEADER, DedupMarks, DedupMode, Destination, ExchangeKind,
+    ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request,
+    RoutingFields, Selector, SettingsPatch, Settlement, StoredFields, Target, Verdict,
 };
 use quorate_core::effect::Effect;
 use quorate_core::ids::{
@@ -228,12 +228,29 @@ fn plan_with_replacements() -> impl Strategy<Value = Vec<PlannedEntry>> {
     })
 }
 
-/// Gives most messages one of two ids, and makes cancels of some. Their random sizes decide.
+/// Gives most messages one of two ids, and makes retries, repeated requests, keys of the plugin and cancels of some. Their random
+/// sizes and priorities decide.
 fn give_dedup_ids(messages: &mut [(NewMessage, u32)]) {
     for (place, (message, bytes)) in (0..).zip(messages) {
         let fields = message.routing_fields.get_or_insert_default();
         if fields.dedup_id.is_empty() {
             ["x", "y", "x", ""][(*bytes + place) as usize % 4].clone_into(&mut fields.dedup_id);
+        }
+        if !fields.dedup_id.is_empty() {
+            let marks = match (*bytes / 4 + u32::from(message.priority)) % 12 {
+                0 => DedupMarks {
+                    is_of_plugin: true,
+                    ..DedupMarks::default()
+                },
+                1 | 2 => DedupMarks::default().with_request(Some(["a", "b"][place as usize % 2])),
+                kind @ 3..=5 => DedupMarks {
+                    origin: Some(crate::support::origin([1, 1_500, 6_000][kind as usize - 3])),
+                    ..DedupMarks::default()
+                },
+                6 => DedupMarks::default().with_body(Some(&[(*bytes % 2) as u8])),
+                _ => DedupMarks::default(),
+            };
+            marks.append_to(&mut fields.dedup_id);
         }
         if fields.headers.get("i").is_some_and(|value| value == "2") && !fields.dedup_id.is_empty() {
             fields
@@ -248,6 +265,7 @@ fn busy_queue() -> impl Strategy<Value = PlannedEntry> {
     (patch(), prop::option::of(Just(4))).prop_map(|(patch, length_max)| {
         let settings = SettingsPatch {
             deliveries_max: Some(2),
+            backoff_initial: patch.backoff_initial.or(Some(Millis(0))),
             length_max,
             group_rate_limit: patch.group_rate_limit.or(Rate::parse("1/s")),
             ..patch

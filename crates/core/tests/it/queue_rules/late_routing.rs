@@ -116,7 +116,7 @@ impl Log {
             .collect()
     }
 
-    fn pass(&mut self, ms: u64) {
+    pub(crate) fn pass(&mut self, ms: u64) {
         self.now += ms;
         self.run(Command::Tick);
     }
@@ -172,7 +172,7 @@ fn messages_from_before_the_exchange_or_the_upgrade_are_routed_by_their_keys_in_
         ids.reverse();
         assert_eq!(stored.log.ids_in("a"), ids);
         let work = stored.log.counts("work");
-        assert_eq!((work.dead, work.dropped), (0, 1));
+        assert_eq!((work.dead_letter_backlog, work.dropped), (1, 0));
     }
 }
 
@@ -264,7 +264,7 @@ fn waiting_dead_letters_outlive_their_queue_however_it_ends() {
             Command::AbortSession { session, epoch },
         ),
         (patch!(auto_delete: true), cancel.clone()),
-        (patch!(idle_ttl: Millis(10)), cancel),
+        (patch!(idle_ttl: Millis(10), dead_letter_history: true), cancel),
         (patch!(), delete),
     ] {
         let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Direct, &patch!());
@@ -499,6 +499,14 @@ fn delayed_messages_outlive_their_exchange_and_its_queue_does_not_outlive_them()
 
     log.run(delete());
     log.pass(100);
+    assert_eq!(log.counts(DELAY_QUEUE).dead_letter_backlog, 1);
+    log.declare_delaying();
+    log.run(Command::Bind(binding("later", "jobs", "job")));
+    log.pass(1_000);
+    assert_eq!(log.counts("jobs").ready, 2);
+
+    log.run(delete());
+    log.pass(1);
     log.pass(1);
     assert_eq!(log.broker.counts(&queue(DELAY_QUEUE)), None);
 }

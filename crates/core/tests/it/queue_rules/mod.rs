@@ -1,10 +1,12 @@
 //! Vhosts, users, automatic deletion, shared credit and dead-letter history: the rules that AMQP uses.
 
 mod annotations;
+mod defaults;
 mod figures;
 mod isolation;
 mod late_routing;
 mod link_credit;
+pub(crate) mod newest;
 mod outages;
 pub(crate) mod policies;
 mod quotas;
@@ -329,7 +331,7 @@ fn a_rejected_message_cycles_through_a_waiting_queue_and_its_history_stays_small
 }
 
 #[test]
-fn a_cycle_without_a_rejection_and_a_missing_target_drop_the_message() {
+fn a_cycle_without_a_rejection_and_a_missing_target_leave_the_message_in_the_dead_set() {
     for target in ["jobs", "missing"] {
         let (mut log, _) = log_with_default_exchange();
         log.declare(
@@ -343,7 +345,7 @@ fn a_cycle_without_a_rejection_and_a_missing_target_drop_the_message() {
         log.now += 10;
         log.run(Command::Tick);
         let counts = log.counts("jobs");
-        assert_eq!((counts.published, counts.dropped), (1, 1), "{target}");
+        assert_eq!((counts.published, counts.dead), (1, 1), "{target}");
     }
 }
 

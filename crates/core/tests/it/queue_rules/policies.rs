@@ -1,6 +1,6 @@
 //! Which policy applies, how it combines with declared settings, and how a change spreads.
 
-use quorate_core::command::{Command, ExchangeSettingsPatch, Overflow, Settings, SettingsPatch};
+use quorate_core::command::{Command, DedupMode, ExchangeSettingsPatch, Overflow, Settings, SettingsPatch};
 use quorate_core::ids::{Millis, PolicyName, VhostName};
 use quorate_core::outcome::Reply;
 use quorate_core::pattern::Pattern;
@@ -214,4 +214,93 @@ fn the_backtrack_limit_does_not_move() {
     let pattern = Pattern::new(r"^(?:(?:a(?!x)|a(?!y))*b|a*c)").unwrap();
     let longest = (0..40).rfind(|count| pattern.is_match(&format!("{}c", "a".repeat(*count))));
     assert_eq!(longest, Some(9));
+}
+
+/// A policy for all names, with the definition that its settings come from.
+fn defined(name: &str, priority: i64, definition: &str, queue: SettingsPatch) -> Policy {
+    Policy {
+        priority,
+        definition: definition.to_owned(),
+        ..policy(name, "", queue)
+    }
+}
+
+#[test]
+fn a_policy_changes_only_what_it_names() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    let lowest = log.set(defined(
+        "lowest",
+        0,
+        r#"{"dedup_mode":"replace","lease_ms":1000,"max-length":5}"#,
+        patch!(dedup_mode: DedupMode::Replace, lease: Millis(1_000), ready_max: Some(5)),
+    ));
+    let highest = log.set(defined(
+        "highest",
+        2,
+        r#"{"lease_ms":2000}"#,
+        patch!(lease: Millis(2_000)),
+    ));
+    let effective = |log: &Log| {
+        let settings = log.settings("jobs");
+        (
+            settings.replaces(),
+            settings.lease.0,
+            settings.ready_max,
+            settings.message_ttl.0,
+        )
+    };
+    assert_eq!(effective(&log), (true, 2_000, Some(5), 0));
+
+    // Of RabbitMQ's keys, only those of one policy apply.
+    log.set(defined(
+        "middle",
+        1,
+        r#"{"message-ttl":9}"#,
+        patch!(message_ttl: Millis(9)),
+    ));
+    assert_eq!(effective(&log), (true, 2_000, None, 9));
+    let policies = log.broker.queue(&queue("jobs")).unwrap().policies;
+    let giving = |setting| {
+        policies
+            .giving(PolicyKind::Regular, setting)
+            .unwrap()
+            .id
+            .name
+            .to_string()
+    };
+    assert_eq!(
+        ["dedup_mode", "message_ttl_ms", "lease_ms"].map(giving),
+        ["lowest", "middle", "highest"]
+    );
+
+    log.run(Command::ClearPolicy(highest));
+    assert_eq!(effective(&log), (true, 1_000, None, 9));
+    log.run(Command::ClearPolicy(lowest));
+    assert_eq!(effective(&log), (false, 30_000, None, 9));
+}
+
+#[test]
+fn the_higher_policy_chooses_the_dead_letter_target() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    let to_exchange = patch!(dead_letter_exchange: Some(exchange("failed")));
+    log.set(defined(
+        "lower",
+        0,
+        r#"{"dead-letter-exchange":"failed"}"#,
+        to_exchange,
+    ));
+    let to_queue = patch!(dead_letter_queue: Some(queue("parked")));
+    log.set(defined(
+        "higher",
+        1,
+        r#"{"dead_letter_queue":"parked"}"#,
+        to_queue,
+    ));
+    let settings = log.settings("jobs");
+    assert_eq!(
+        (&settings.dead_letter_queue, &settings.dead_letter_exchange),
+        (&Some(queue("parked")), &None)
+    );
 }

@@ -47,22 +47,6 @@ fn a_large_transaction_is_applied_or_refused_as_a_whole() {
 }
 
 #[test]
-fn a_stale_settlement_is_found_in_advance_under_its_own_number() {
-    let mut log = Log::new();
-    log.declare("jobs", SettingsPatch::default());
-    log.publish("jobs", &[0; 2]);
-    let held = log.run(subscribe(ConsumerId(1), "jobs", 2, false));
-    let numbered = [(3, ack(&held[0])), (7, ack(&held[1]))];
-    assert_eq!(log.broker.refusal_of_settlements(&numbered), None);
-    log.settle(&held[1..], &Verdict::Ack);
-    let expected = Rejection::TransactionRefused {
-        part: "settlement 7".to_owned(),
-        cause: Box::new(Rejection::StaleLease),
-    };
-    assert_eq!(log.broker.refusal_of_settlements(&numbered), Some(expected));
-}
-
-#[test]
 fn a_queue_that_the_state_has_not_seen_yet_is_not_deleted() {
     let mut log = Log::new();
     log.declare("jobs", SettingsPatch::default());

@@ -1,10 +1,12 @@
 //! The model's dead-lettering and dead-letter backlog.
 
 use quorate_core::command::RoutingFields;
-use quorate_core::effect::{DeadLetter, DeadReason};
+use quorate_core::effect::{DeadLetter, DeadReason, Effect};
 use quorate_core::ids::{QueueId, Timestamp};
 use quorate_core::outcome::RemovalReason;
 
+use super::newest::Transit;
+use super::unread::Kept;
 use super::{Message, Model, State};
 
 const RETRY: u64 = 1_000;
@@ -20,7 +22,10 @@ pub(super) struct Retry {
 }
 
 pub(super) enum Fate {
-    Goes(Vec<QueueId>),
+    /// With whether its dedup id is a key, if it comes from a delay and has yet to be deduplicated.
+    Goes(Vec<QueueId>, Option<bool>),
+    /// It is a duplicate in all its targets.
+    Duplicate,
     /// Its queue's target does not exist, so all its dead letters wait.
     LacksTarget,
     WaitsFor(QueueId),
@@ -37,7 +42,7 @@ impl Model {
 
     pub(super) fn dead_letter(&mut self, i: usize, reason: DeadReason, evicting: &[QueueId]) {
         let fate = match self.queues[self.by_id(self.messages[i].queue)].unread.is_empty() {
-            true => self.fate(i, evicting),
+            true => self.fate(i, reason, evicting),
             false => Fate::Unread,
         };
         self.finish_dead_letter(i, reason, fate, evicting);
@@ -51,7 +56,8 @@ impl Model {
         evicting: &[QueueId],
     ) {
         match fate {
-            Fate::Goes(targets) => self.send(i, reason, &targets, evicting),
+            Fate::Goes(targets, is_key) => self.send(i, reason, &targets, is_key, evicting),
+            Fate::Duplicate => self.drop_message(i, RemovalReason::Dropped),
             Fate::LacksTarget | Fate::WaitsAlone => self.die(i, reason, true),
             Fate::WaitsFor(target) => {
                 self.die(i, reason, true);
@@ -67,6 +73,9 @@ impl Model {
     }
 
     fn die(&mut self, i: usize, reason: DeadReason, backlog: bool) {
+        if !matches!(self.messages[i].state, State::Dead { .. }) {
+            self.remember_newest(&self.messages[i].clone());
+        }
         self.messages[i].state = State::Dead { reason, backlog };
         self.messages[i].suspect = None;
         self.messages[i].redrive = None;
@@ -76,7 +85,7 @@ impl Model {
         self.messages[i].forget_replacements();
     }
 
-    pub(super) fn fate(&mut self, i: usize, evicting: &[QueueId]) -> Fate {
+    pub(super) fn fate(&mut self, i: usize, reason: DeadReason, evicting: &[QueueId]) -> Fate {
         let message = self.messages[i].clone();
         let settings = self.queues[self.by_id(message.queue)].settings.clone();
         let found = match (settings.dead_letter_queue, settings.dead_letter_exchange) {
@@ -102,9 +111,21 @@ impl Model {
         let circular = |target: &QueueId| {
             *target == message.queue || message.deaths.contains(target) || evicting.contains(target)
         };
-        let targets: Vec<QueueId> = found.into_iter().filter(|target| !circular(target)).collect();
+        let mut targets: Vec<QueueId> = found.into_iter().filter(|target| !circular(target)).collect();
         if targets.is_empty() {
             return Fate::Blocked;
+        }
+        let is_unchecked =
+            reason == DeadReason::Expired && message.transit.is_some_and(|it| it != Transit::Checked);
+        let fields = RoutingFields {
+            routing_key: message.routing_key.clone().unwrap_or_default(),
+            headers: message.headers.clone(),
+            ..RoutingFields::default()
+        };
+        let is_key = is_unchecked.then(|| targets.len() > 1 && self.is_key_for(&targets, false, &fields));
+        targets.retain(|target| is_key.is_none_or(|is_key| !self.drops_arrival(*target, &message, is_key)));
+        if targets.is_empty() {
+            return Fate::Duplicate;
         }
         let too_small = |target: &QueueId| {
             let most = self.queues[self.by_id(*target)].settings.bytes_max;
@@ -115,14 +136,17 @@ impl Model {
         }
         let has_capacity = |target: &QueueId| {
             let promised = self.promised.iter().filter(|(promised, ..)| promised == target);
-            let (count, bytes) = promised.fold((1, u64::from(message.bytes)), |sum, (_, count, bytes)| {
-                (sum.0 + count, sum.1 + bytes)
-            });
+            let growth = match reason == DeadReason::Expired && self.replaces(*target) {
+                true => self.growth_by_letter(*target, &message),
+                false => (1, u64::from(message.bytes)),
+            };
+            let (count, bytes) =
+                promised.fold(growth, |sum, (_, count, bytes)| (sum.0 + count, sum.1 + bytes));
             self.fits(*target, count, bytes)
         };
         match targets.iter().find(|target| !has_capacity(target)) {
             Some(full) => Fate::WaitsFor(*full),
-            None => Fate::Goes(targets),
+            None => Fate::Goes(targets, is_key),
         }
     }
 
@@ -140,7 +164,14 @@ impl Model {
         }
     }
 
-    fn send(&mut self, i: usize, reason: DeadReason, targets: &[QueueId], evicting: &[QueueId]) {
+    fn send(
+        &mut self,
+        i: usize,
+        reason: DeadReason,
+        targets: &[QueueId],
+        is_key: Option<bool>,
+        evicting: &[QueueId],
+    ) {
         let message = self.messages[i].clone();
         let q = self.by_id(message.queue);
         if let Some(exchange) = self.queues[q].settings.dead_letter_exchange.clone() {
@@ -175,19 +206,39 @@ impl Model {
         }
         self.under_way.push(letter.id);
         for target in targets {
-            self.evict_to_fit(*target, 1, bytes, evicting);
+            let settings = &self.queues[self.by_id(*target)].settings;
+            let replaces = reason == DeadReason::Expired && settings.replaces();
+            let mut arriving = Message {
+                queue: *target,
+                expires_at: match settings.message_ttl.0 {
+                    0 => u64::MAX,
+                    ttl => self.now + ttl,
+                },
+                is_cancel: letter.is_cancel && self.sends_dead_letters(*target) && !settings.replaces(),
+                due_at: self.now,
+                suspect: None,
+                ..letter.clone()
+            };
+            if settings.dead_letter_exchange.is_none() {
+                arriving.kept = Kept::Nothing;
+            }
+            arriving.forget_replacements();
+            self.note_arrival(&mut arriving, is_key);
+            if replaces {
+                let is_older = self.is_older(*target, &arriving);
+                self.replace_evicting(arriving, letter.is_cancel, is_older, evicting);
+            } else {
+                self.evict_to_fit(*target, 1, bytes, evicting);
+                self.enter(*target, arriving);
+            }
             let its = (*target, 1, bytes);
             let place = self.promised.iter().rposition(|promised| *promised == its);
             self.promised.remove(place.unwrap());
-            let ttl = self.queues[self.by_id(*target)].settings.message_ttl.0;
-            let expires_at = if ttl == 0 { u64::MAX } else { self.now + ttl };
-            let letter = Message {
-                expires_at,
-                ..letter.clone()
-            };
-            self.enter(*target, letter);
         }
         self.under_way.pop();
+        if !self.under_way.contains(&letter.id) && self.messages.iter().all(|other| other.id != letter.id) {
+            self.effects.push(Effect::ContentDropped { id: letter.id });
+        }
     }
 
     // ------------------------------------------------------------------ backlog
@@ -251,8 +302,16 @@ impl Model {
             return self.set_retry(queue, self.now + RETRY, 0, 0);
         };
         let i = self.find(queue, position);
-        let fate = self.fate(i, &[]);
+        let fate = self.fate_of_waiting(i);
         self.finish_retry(i, fate);
+    }
+
+    /// Of a dead letter in the backlog.
+    pub(super) fn fate_of_waiting(&mut self, i: usize) -> Fate {
+        let State::Dead { reason, .. } = self.messages[i].state else {
+            panic!("not dead")
+        };
+        self.fate(i, reason, &[])
     }
 
     pub(super) fn finish_retry(&mut self, i: usize, fate: Fate) {
@@ -267,7 +326,7 @@ impl Model {
         };
         let passed_over = self.queues[self.by_id(queue)].retry.unwrap().passed_over;
         match fate {
-            Fate::Goes(_) | Fate::Blocked => {
+            Fate::Goes(..) | Fate::Duplicate | Fate::Blocked => {
                 self.finish_dead_letter(i, reason, fate, &[]);
                 self.set_retry(queue, self.now, position + 1, passed_over);
             }

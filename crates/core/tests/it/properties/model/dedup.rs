@@ -4,6 +4,7 @@ use quorate_core::command::NewMessage;
 use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueId};
 use quorate_core::outcome::{Duplicate, MessageState, RemovalReason};
 
+use super::newest::{Transit, parse};
 use super::{Due, Message, Model};
 
 /// Maximum number of expired ids that a window removes per new id.
@@ -29,6 +30,9 @@ pub(super) struct Windows {
     queues: Vec<(QueueId, Window)>,
     exchanges: Vec<(ExchangeName, Window)>,
     pub(super) waiting: super::replace::Waiting,
+    /// By the number of their content: the messages whose ids are keys, and the duplicates that queues pass on.
+    pub(super) keys: Vec<usize>,
+    pub(super) passed_on: Vec<(QueueId, usize)>,
 }
 
 struct Window {
@@ -56,11 +60,9 @@ impl Window {
         }
     }
 
-    fn find(&mut self, id: &str, now: u64) -> Option<DedupEntry> {
+    fn find(&self, id: &str, now: u64) -> Option<DedupEntry> {
         let known = |r: &&DedupEntry| r.id == id && now < r.at + self.time;
-        let found = self.remembered.iter().rev().take(self.count).find(known).cloned();
-        self.hits += u64::from(found.is_some());
-        found
+        self.remembered.iter().rev().take(self.count).find(known).cloned()
     }
 
     fn remember(&mut self, remembered: DedupEntry) {
@@ -81,12 +83,7 @@ impl Model {
     pub(super) fn windows(&self) -> Windows {
         let queues = self.queues.iter().map(|queue| {
             let settings = &queue.settings;
-            let time = if settings.replaces() {
-                Millis(0)
-            } else {
-                settings.dedup_window
-            };
-            let window = Window::new(&queue.remembered, time, settings.dedup_count_max);
+            let window = Window::new(&queue.remembered, settings.dedup_window, settings.dedup_count_max);
             (queue.id, window)
         });
         let exchanges = self.exchanges.iter().map(|exchange| {
@@ -102,13 +99,15 @@ impl Model {
             queues: queues.collect(),
             exchanges: exchanges.collect(),
             waiting: Vec::new(),
+            keys: Vec::new(),
+            passed_on: Vec::new(),
         }
     }
 
     /// Takes out of the routes of each message the queues that know it, or all if
     /// the exchange does.
     pub(super) fn deduplicate(
-        &self,
+        &mut self,
         windows: &mut Windows,
         exchange: Option<&ExchangeName>,
         messages: &[NewMessage],
@@ -132,37 +131,28 @@ impl Model {
 
     /// The first of its id, if that leaves no queue.
     fn deduplicate_one(
-        &self,
+        &mut self,
         windows: &mut Windows,
         exchange: Option<&ExchangeName>,
         message: &NewMessage,
         number: usize,
         route: &mut Vec<QueueId>,
     ) -> Option<DedupEntry> {
-        let id = dedup_id(message);
-        let Windows {
-            queues, exchanges, ..
-        } = windows;
-        let mut exchange = exchanges.iter_mut().find(|(name, _)| exchange == Some(name));
-        if let Some((_, window)) = &mut exchange
+        let (_, marks) = parse(dedup_id(message));
+        let (fields, has_ttl) = (message.routing_fields.as_deref().unwrap(), message.ttl.0 > 0);
+        let mut exchange =
+            (windows.exchanges.iter_mut()).find(|(name, window)| exchange == Some(name) && window.time > 0);
+        let is_key = (route.len() > 1 || exchange.is_some()) && self.is_key_for(route, has_ttl, fields);
+        windows.keys.extend(is_key.then_some(number));
+        if let Some(((_, window), id)) = exchange.as_mut().zip(marks.identity(is_key))
             && let Some(known) = window.find(id, self.now)
         {
+            window.hits += 1;
             route.clear();
             return Some(known);
         }
-        route.sort();
-        let mut knowing = Vec::new();
-        route.retain(|queue| {
-            let (_, window) = queues.iter_mut().find(|(id, _)| id == queue).unwrap();
-            let known = window.find(id, self.now);
-            knowing.extend(known.clone());
-            known.is_none()
-        });
-        let Some(first_queue) = route.first() else {
-            return Some(knowing.remove(0));
-        };
         let delayed = message.delay.0 > 0 || message.deliver_at.0 > self.now;
-        let remembered = |queue| DedupEntry {
+        let remembered = |id: &str, queue| DedupEntry {
             id: id.to_owned(),
             at: self.now,
             first: MessageId {
@@ -176,14 +166,83 @@ impl Model {
                 MessageState::Ready
             },
         };
-        for queue in route.iter() {
-            let (_, window) = queues.iter_mut().find(|(id, _)| id == queue).unwrap();
-            window.remember(remembered(*queue));
-        }
-        if let Some((_, window)) = exchange {
-            window.remember(remembered(*first_queue));
+        route.sort();
+        let mut knowing = Vec::new();
+        route.retain(|queue| {
+            let (_, window) = windows.queues.iter_mut().find(|(id, _)| id == queue).unwrap();
+            let Some(id) = marks.identity(is_key || self.replaces(*queue)) else {
+                return true;
+            };
+            match window.find(id, self.now) {
+                None => window.remember(remembered(id, *queue)),
+                Some(known) if !is_key && self.passes_on(*queue, has_ttl, &known) => {
+                    windows.passed_on.push((*queue, number));
+                }
+                Some(known) => {
+                    window.hits += 1;
+                    knowing.push(known);
+                    return false;
+                }
+            }
+            true
+        });
+        let Some(first_queue) = route.first() else {
+            return Some(knowing.remove(0));
+        };
+        if let Some(((_, window), id)) = exchange.zip(marks.identity(is_key)) {
+            window.remember(remembered(id, *first_queue));
         }
         None
+    }
+
+    /// Whether a queue takes a duplicate, because no consumer has had the original there and both are only delayed.
+    fn passes_on(&self, queue: QueueId, has_ttl: bool, original: &DedupEntry) -> bool {
+        let consumed = [MessageState::Leased, MessageState::Gone(RemovalReason::Acked)];
+        self.delays(queue, has_ttl) && !consumed.contains(&self.state_of(original))
+    }
+
+    fn window_of(&self, queue: QueueId) -> Window {
+        let queue = &self.queues[self.by_id(queue)];
+        Window::new(
+            &queue.remembered,
+            queue.settings.dedup_window,
+            queue.settings.dedup_count_max,
+        )
+    }
+
+    fn original_in(&self, queue: QueueId, letter: &Message, is_key: bool) -> Option<DedupEntry> {
+        let id = letter.marks.identity(is_key || self.replaces(queue))?;
+        (self.window_of(queue).find(id, self.now)).filter(|original| original.first != letter.id)
+    }
+
+    /// Whether a queue drops a message that comes from a delay.
+    pub(super) fn drops_arrival(&self, queue: QueueId, letter: &Message, is_key: bool) -> bool {
+        let original = self.original_in(queue, letter, is_key);
+        original.is_some_and(|original| is_key || !self.passes_on(queue, false, &original))
+    }
+
+    /// Deduplicates a dead letter that a queue takes. `is_key` is None unless it comes from a delay.
+    pub(super) fn note_arrival(&mut self, letter: &mut Message, is_key: Option<bool>) {
+        let (queue, delays) = (letter.queue, self.delays(letter.queue, false));
+        let transit = match is_key {
+            Some(false) if delays && self.original_in(queue, letter, false).is_some() => Transit::Duplicate,
+            Some(false) => Transit::Unchecked,
+            _ => Transit::Checked,
+        };
+        letter.transit = (delays && !letter.dedup_id.is_empty()).then_some(transit);
+        let id = is_key.and_then(|is_key| letter.marks.identity(is_key || self.replaces(queue)));
+        if let Some(id) = id.filter(|_| transit != Transit::Duplicate) {
+            let mut window = self.window_of(queue);
+            window.remember(DedupEntry {
+                id: id.to_owned(),
+                at: self.now,
+                first: letter.id,
+                queue,
+                state: MessageState::Ready,
+            });
+            let q = self.by_id(queue);
+            self.queues[q].remembered = window.remembered;
+        }
     }
 
     /// Commits the windows of a plan that will be executed.
@@ -243,6 +302,14 @@ impl Model {
 
     /// A message left its queue.
     pub(super) fn remember_removal(&mut self, message: &Message, removal: RemovalReason) {
+        if removal != RemovalReason::Replaced {
+            self.remember_newest(message);
+        }
+        self.note_state(message, removal);
+    }
+
+    /// Tells the windows that know a message that it is gone.
+    pub(super) fn note_state(&mut self, message: &Message, removal: RemovalReason) {
         let queues = self.queues.iter_mut().map(|queue| &mut queue.remembered);
         let exchanges = self.exchanges.iter_mut().map(|exchange| &mut exchange.remembered);
         for remembered in queues.chain(exchanges).flatten() {

@@ -8,6 +8,7 @@ mod browse;
 mod dead_letter;
 mod dedup;
 mod link_credit;
+mod newest;
 mod operate;
 mod order;
 mod poison;
@@ -38,6 +39,7 @@ use quorate_core::{Applied, QueueCounts, Repeated};
 use unread::Kept;
 
 const SESSION_GRACE: u64 = 10_000;
+const BACKOFF_INITIAL: Millis = Millis(6_000);
 const CLIENT_TTL: u64 = 600_000;
 const CLIENT_SWEEP: u64 = 10_000;
 const ANNOTATIONS_BYTES: usize = 16_384;
@@ -79,6 +81,7 @@ pub(crate) struct Queue {
     active: Option<(SessionId, ConsumerId)>,
     turns: Turns,
     remembered: Vec<DedupEntry>,
+    newest: Vec<newest::Newest>,
     gone: QueueCounts,
     retry: Option<dead_letter::Retry>,
     /// By position: the full queue that a dead letter waits for.
@@ -112,6 +115,10 @@ pub(crate) struct Message {
     annotations: Annotations,
     deaths: Vec<QueueId>,
     dedup_id: String,
+    marks: newest::Marks,
+    transit: Option<newest::Transit>,
+    /// It is a cancel for the replacing queue that it may reach.
+    is_cancel: bool,
     /// Its dedup id was published again during its lease.
     is_outdated: bool,
     /// Of the first message that it has replaced, and of the one whose turn it has.
@@ -481,6 +488,9 @@ impl Model {
                 if self.queues[q].settings.dedup_window.0 == 0 {
                     self.queues[q].remembered.clear();
                 }
+                if !self.queues[q].settings.replaces() {
+                    self.queues[q].newest.clear();
+                }
                 self.follow_limits(q);
                 self.settings_changed(q, &before);
                 self.set_retry(self.queues[q].id, self.now, 0, 0);
@@ -494,11 +504,14 @@ impl Model {
                     State::Leased { .. } => false,
                     State::Dead { .. } => states.dead,
                 };
-                let mut count = 0;
+                let (mut count, q) = (0, self.by_id(queue));
+                // A purged message is not remembered as the newest.
+                let newest = self.queues[q].newest.clone();
                 while let Some(i) = self.messages.iter().position(|m| m.queue == queue && goes(m)) {
                     self.drop_message(i, RemovalReason::Deleted);
                     count += 1;
                 }
+                self.queues[q].newest = newest;
                 Ok(Reply::Purged { count })
             }
             Command::DeleteQueue {
@@ -689,12 +702,16 @@ impl Model {
         self.queues.push(Queue {
             name: name.clone(),
             id: QueueId(self.index * 65_536 + ordinal as u64),
-            settings: checked(Settings::default().patched(patch))?,
+            settings: checked(Settings {
+                backoff_initial: patch.backoff_initial.unwrap_or(BACKOFF_INITIAL),
+                ..Settings::default().patched(patch)
+            })?,
             entered: 0,
             paused: false,
             active: None,
             turns: Turns::default(),
             remembered: Vec::new(),
+            newest: Vec::new(),
             gone: QueueCounts::default(),
             retry: None,
             full_targets: BTreeMap::new(),
@@ -766,6 +783,7 @@ impl Model {
         let fields = message.routing_fields.as_deref().cloned().unwrap_or_default();
         let is_routed = !matches!(publish.target, Target::Queue(_));
         let due = message.deliver_at.0.max(self.now + message.delay.0);
+        let (dedup_id, marks) = newest::parse(dedup_id(message));
         Message {
             queue,
             position: 0,
@@ -793,7 +811,10 @@ impl Model {
             dead_letter: None,
             annotations: Annotations::new(),
             deaths: Vec::new(),
-            dedup_id: dedup_id(message).to_owned(),
+            dedup_id: dedup_id.to_owned(),
+            marks,
+            transit: None,
+            is_cancel: message.is_cancel() && self.sends_dead_letters(queue) && !settings.replaces(),
             redrive: None,
             is_outdated: false,
             first_published_at: self.now,
@@ -964,7 +985,9 @@ impl Model {
         }
         let mut leased = Vec::new();
         while leased.len() < *count_max as usize && self.may_take(queue, None) {
-            let Some(i) = self.first_ready(queue) else { break };
+            let Some(i) = self.first_leasable(queue) else {
+                break;
+            };
             leased.push(self.grant(i, *lease, None));
         }
         if !leased.is_empty() || wait.0 == 0 {
@@ -989,9 +1012,8 @@ impl Model {
         if queue.settings.single_active_consumer {
             return Err(Rejection::SingleActiveConsumer(name.clone()));
         }
-        let first = self
-            .first_ready(queue.id)
-            .filter(|_| self.may_take(queue.id, None));
+        let queue = queue.id;
+        let first = (self.may_take(queue, None).then(|| self.first_leasable(queue))).flatten();
         let leased = first.map(|i| self.grant(i, Some(SESSION_LEASE), Some((session, consumer))));
         Ok(Reply::Leased(leased.into_iter().collect()))
     }
@@ -1042,6 +1064,15 @@ impl Model {
     }
 
     /// Assigns ready messages queue by queue, to the least recently served recipient first.
+    fn first_leasable(&mut self, queue: QueueId) -> Option<usize> {
+        loop {
+            let i = self.first_ready(queue)?;
+            if !self.drops_instead_of_leasing(i) {
+                return Some(i);
+            }
+        }
+    }
+
     fn assign(&mut self) {
         self.elect();
         let mut queues: Vec<QueueId> = self.queues.iter().map(|queue| queue.id).collect();
@@ -1051,6 +1082,10 @@ impl Model {
             while let (Some(i), Some(recipient)) =
                 (self.first_ready(queue), self.next_recipient(queue, &shares))
             {
+                let next = recipient.map_or_else(|c| self.next_for(&self.consumers[c]).unwrap(), |_| i);
+                if self.drops_instead_of_leasing(next) {
+                    continue;
+                }
                 let turn = self.turn();
                 match recipient {
                     Err(c) => {
@@ -1162,7 +1197,7 @@ impl Model {
             Verdict::Ack => self.drop_message(i, RemovalReason::Acked),
             Verdict::Nack { delay, reason } => self.fail(i, reason, *delay),
             Verdict::Release => self.put_back(i, 0),
-            Verdict::DeadLetter { reason } => {
+            Verdict::DeadLetter { reason } | Verdict::Reject { reason } => {
                 self.messages[i].failed(reason);
                 self.dead_letter(i, DeadReason::Rejected, &[]);
             }

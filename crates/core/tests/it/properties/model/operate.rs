@@ -233,7 +233,16 @@ impl Model {
             self.evict_to_fit(target, 1, bytes, &[]);
         }
         let expires_at = self.life_from_now(target);
-        self.enter(target, Message { expires_at, ..moved });
+        let (transit, is_cancel) = (None, false);
+        self.enter(
+            target,
+            Message {
+                expires_at,
+                transit,
+                is_cancel,
+                ..moved
+            },
+        );
         self.under_way.pop();
         self.follow_backlogs();
         Ok(())

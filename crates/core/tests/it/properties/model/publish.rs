@@ -5,7 +5,8 @@ use quorate_core::effect::Effect;
 use quorate_core::ids::{MessageId, QueueId};
 use quorate_core::outcome::{Outcome, Published, Rejection, Replacement, Reply, Settled};
 
-use super::dedup::Windows;
+use super::dedup::{Windows, dedup_id};
+use super::newest::{Transit, parse};
 use super::{Model, invalid};
 
 /// Messages and bytes that enter a queue.
@@ -18,6 +19,9 @@ struct Plan<'a> {
     /// Of each message.
     routes: Vec<Vec<QueueId>>,
     needs: Vec<Need>,
+    /// As in [`Windows`].
+    keys: Vec<usize>,
+    passed_on: Vec<(QueueId, usize)>,
     answer: Published,
 }
 
@@ -103,6 +107,13 @@ impl Model {
         let mut queues: Vec<QueueId> = routes.iter().flatten().copied().collect();
         queues.sort();
         queues.dedup();
+        let lacks_key = |n: usize| {
+            let (key, marks) = parse(dedup_id(&publish.messages[n]));
+            publish.messages[n].is_cancel() && (key.is_empty() || marks.is_of_plugin)
+        };
+        if (places.clone()).any(|n| lacks_key(n) && routes[n].iter().any(|queue| self.replaces(*queue))) {
+            return Err(invalid());
+        }
         let mut needs = Vec::new();
         for id in queues {
             let coming: Vec<usize> = places.clone().filter(|n| routes[*n].contains(&id)).collect();
@@ -131,6 +142,8 @@ impl Model {
             bytes,
             routes,
             needs,
+            keys: windows.keys.clone(),
+            passed_on: windows.passed_on.clone(),
             answer,
         })
     }
@@ -207,7 +220,16 @@ impl Model {
             let place = self.promised.iter().position(|promised| *promised == need);
             self.promised.remove(place.unwrap());
             for n in (0..routes.len()).filter(|n| routes[*n].contains(&id)) {
-                let message = self.new_message(id, publish, n, plan.first, plan.bytes[n]);
+                let mut message = self.new_message(id, publish, n, plan.first, plan.bytes[n]);
+                if plan.passed_on.contains(&(id, plan.first + n)) {
+                    message.transit = Some(Transit::Duplicate);
+                } else if !message.dedup_id.is_empty() && self.delays(id, publish.messages[n].ttl.0 > 0) {
+                    message.transit = Some(match plan.keys.contains(&(plan.first + n)) {
+                        true => Transit::Checked,
+                        false => Transit::Unchecked,
+                    });
+                }
+                let is_older = Self::is_retry(&message) && self.is_older(id, &message);
                 let is_cancel = self.replaces(id) && publish.messages[n].is_cancel();
                 if !is_cancel && !entered.contains(&message.id) {
                     entered.push(message.id);
@@ -215,7 +237,7 @@ impl Model {
                 }
                 if !self.replaces(id) {
                     self.enter(id, message);
-                } else if let Some(replaced) = self.replace(message, is_cancel) {
+                } else if let Some(replaced) = self.replace(message, is_cancel, is_older) {
                     answer.replacements.push(Replacement {
                         place: n as u32,
                         replaced,

@@ -5,6 +5,7 @@ use quorate_core::ids::{MessageId, QueueId};
 use quorate_core::outcome::RemovalReason;
 
 use super::dedup::dedup_id;
+use super::newest::parse;
 use super::{Message, Model, State};
 
 /// The bytes of the message that the earlier publishes of a command leave waiting under an id. None after a cancel.
@@ -22,15 +23,12 @@ impl Model {
         coming: impl Iterator<Item = (&'a NewMessage, u32)>,
         waiting: &mut Waiting,
     ) -> (u64, u64) {
-        let rejects = self.queues[self.by_id(queue)].settings.overflow == Overflow::Reject;
         let (mut entering, mut leaving) = (Vec::new(), Vec::new());
         for (message, bytes) in coming {
-            let (id, size) = (
-                dedup_id(message),
-                (!message.is_cancel()).then_some(u64::from(bytes)),
-            );
+            let (id, marks) = parse(dedup_id(message));
+            let size = (!message.is_cancel()).then_some(u64::from(bytes));
             entering.extend(size);
-            if id.is_empty() {
+            if id.is_empty() || marks.is_of_plugin {
                 continue;
             }
             match waiting
@@ -39,16 +37,7 @@ impl Model {
                 .find(|(of, other, _)| (*of, other.as_str()) == (queue, id))
             {
                 Some((.., earlier)) => leaving.extend(*earlier),
-                None => {
-                    let takes_room = |m: &&Message| {
-                        matches!(m.state, State::Delayed(_)) || m.state == State::Ready && rejects
-                    };
-                    let old = self
-                        .messages
-                        .iter()
-                        .filter(|m| m.queue == queue && m.dedup_id == id);
-                    leaving.extend(old.filter(takes_room).map(|m| u64::from(m.bytes)));
-                }
+                None => leaving.extend(self.freed_by(queue, id)),
             }
             waiting.push((queue, id.to_owned(), size));
         }
@@ -59,10 +48,54 @@ impl Model {
         )
     }
 
-    /// Publishes a message in a queue that replaces. Returns the newest message that it has removed.
-    pub(super) fn replace(&mut self, mut new: Message, is_cancel: bool) -> Option<MessageId> {
-        let (queue, id) = (new.queue, new.dedup_id.clone());
-        let has_id = |m: &Message| m.queue == queue && m.dedup_id == id && !id.is_empty();
+    /// The sizes of the messages that make room when they are replaced.
+    fn freed_by(&self, queue: QueueId, key: &str) -> Vec<u64> {
+        let rejects = self.queues[self.by_id(queue)].settings.overflow == Overflow::Reject;
+        let takes_room =
+            |m: &&Message| matches!(m.state, State::Delayed(_)) || m.state == State::Ready && rejects;
+        let old = (self.messages.iter()).filter(|m| m.queue == queue && m.key() == Some(key));
+        old.filter(takes_room).map(|m| u64::from(m.bytes)).collect()
+    }
+
+    /// The messages and bytes by which a dead letter makes a queue grow in which it replaces.
+    pub(super) fn growth_by_letter(&self, queue: QueueId, letter: &Message) -> (u64, u64) {
+        let freed = letter.key().map_or(Vec::new(), |key| self.freed_by(queue, key));
+        match letter.is_cancel || self.is_older(queue, letter) {
+            true => (0, 0),
+            false => (
+                freed.is_empty().into(),
+                u64::from(letter.bytes).saturating_sub(freed.iter().sum()),
+            ),
+        }
+    }
+
+    /// A message enters a queue that replaces. Returns the newest message that it has removed.
+    pub(super) fn replace(&mut self, new: Message, is_cancel: bool, is_older: bool) -> Option<MessageId> {
+        self.replace_evicting(new, is_cancel, is_older, &[])
+    }
+
+    /// `evicting` are the queues whose eviction has sent the message here.
+    pub(super) fn replace_evicting(
+        &mut self,
+        mut new: Message,
+        is_cancel: bool,
+        is_older: bool,
+        evicting: &[QueueId],
+    ) -> Option<MessageId> {
+        let (queue, key) = (new.queue, new.key().map(str::to_owned));
+        if is_older {
+            match is_cancel {
+                true => self.note_state(&new, RemovalReason::Deleted),
+                false => {
+                    self.enter(queue, new);
+                    let entered = self.messages.iter().rposition(|m| m.queue == queue);
+                    self.drop_message(entered.unwrap(), RemovalReason::Replaced);
+                }
+            }
+            return None;
+        }
+        self.forget_newest(queue, key.as_deref());
+        let has_id = |m: &Message| m.queue == queue && key.is_some() && m.key() == key.as_deref();
         if !is_cancel {
             self.join_group(queue, &new.group);
             self.entering = Some((queue, new.group.clone()));
@@ -87,7 +120,7 @@ impl Model {
             self.remember_removal(&new, RemovalReason::Deleted);
             return newest;
         }
-        self.evict_to_fit(queue, 1, new.bytes.into(), &[]);
+        self.evict_to_fit(queue, 1, new.bytes.into(), evicting);
         self.entering = None;
 
         let q = self.by_id(queue);

@@ -110,7 +110,7 @@ impl Model {
         let State::Dead { reason, .. } = self.messages[i].state else {
             panic!("not dead")
         };
-        match self.fate(i, &[]) {
+        match self.fate_of_waiting(i) {
             Fate::Unread => return false,
             fate if letter.is_retry => self.finish_retry(i, fate),
             fate => self.finish_dead_letter(i, reason, fate, &[]),

@@ -75,9 +75,6 @@ impl Model {
                 let count = self.streams.get_mut(&stream_of(name)).unwrap().trim(*before);
                 assert_eq!(*reply, Reply::Purged { count }, "I47: trimmed before {before}");
             }
-            (Command::PurgeQueue { name, states }, Ok(_)) if states.ready => {
-                self.streams.get_mut(&stream_of(name)).unwrap().units.clear();
-            }
             (Command::Pack(pack), Ok(_)) => self.streams.get_mut(&pack.queue).unwrap().pack(*pack),
             _ => {}
         }

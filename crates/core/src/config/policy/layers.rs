@@ -1,0 +1,186 @@
+//! Combines the policies of one kind that match a name, so that each changes only what it names.
+//!
+//! RabbitMQ's keys follow RabbitMQ's rule: they all come from the highest policy that has one of them. Each other key comes from
+//! the highest policy that has it.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Policy, PolicyKind};
+use crate::command::{ExchangeSettingsPatch, SettingsPatch};
+use crate::ids::PolicyName;
+use crate::legacy::{OldRule, Rules};
+
+/// RabbitMQ's keys, each with the settings that it gives.
+const RABBITMQ_KEYS: [(&str, &[&str]); 31] = [
+    ("max-length", &["max_ready"]),
+    ("max-length-bytes", &["max_ready_bytes"]),
+    ("message-ttl", &["message_ttl_ms"]),
+    ("expires", &["idle_ttl_ms"]),
+    ("overflow", &["overflow", "dead_letter_overflow"]),
+    ("delivery-limit", &["max_deliveries"]),
+    ("dead-letter-exchange", &["dead_letter_exchange"]),
+    ("dead-letter-routing-key", &["dead_letter_routing_key"]),
+    ("dead-letter-strategy", &["discard_dead_letters"]),
+    ("consumer-timeout", &["consumer_timeout_ms"]),
+    ("alternate-exchange", &["alternate_exchange"]),
+    ("max-age", &["max_age_ms"]),
+    ("delayed-retry-type", &["delayed_retry"]),
+    ("delayed-retry-min", &[]),
+    ("delayed-retry-max", &[]),
+    ("queue-mode", &[]),
+    ("queue-version", &[]),
+    ("queue-leader-locator", &[]),
+    ("queue-master-locator", &[]),
+    ("max-in-memory-length", &[]),
+    ("max-in-memory-bytes", &[]),
+    ("target-group-size", &[]),
+    ("initial-cluster-size", &[]),
+    ("stream-max-segment-size-bytes", &[]),
+    ("stream-filter-size-bytes", &[]),
+    ("ha-mode", &[]),
+    ("ha-params", &[]),
+    ("ha-sync-mode", &[]),
+    ("ha-sync-batch-size", &[]),
+    ("ha-promote-on-shutdown", &[]),
+    ("ha-promote-on-failure", &[]),
+];
+
+/// Settings that a queue cannot have together, so the higher policy decides on both.
+const EXCLUSIVE: [[&str; 2]; 2] = [
+    ["dead_letter_queue", "dead_letter_exchange"],
+    ["dedup_mode", "dedup_header"],
+];
+
+const PLACEMENT: &str = "placement";
+
+/// The policies that give settings beside the main one of their kind. Persisted with the settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FurtherPolicies(pub(super) Box<[FurtherPolicy]>);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FurtherPolicy {
+    pub(super) kind: PolicyKind,
+    pub(super) name: PolicyName,
+    /// The names of the settings that it gives.
+    pub(super) settings: Vec<String>,
+}
+
+/// The policies of one kind, as one.
+pub(super) struct Combined<'a> {
+    /// The *main* policy, with the settings of all. That is the one whose RabbitMQ keys apply, or else the highest.
+    pub(super) policy: Cow<'a, Policy>,
+    pub(super) further: Vec<FurtherPolicy>,
+}
+
+/// The part of a policy that concerns queues, or exchanges.
+pub(super) trait Patch: Default {
+    fn of(policy: &Policy) -> &Self;
+    fn of_mut(policy: &mut Policy) -> &mut Self;
+    /// The names of the settings that it gives, and [`PLACEMENT`] if it has one.
+    fn given(&self) -> Vec<&'static str>;
+    fn take(&mut self, other: &Self, names: &[&str]);
+}
+
+macro_rules! patch {
+    ($patch:ident, $field:ident) => {
+        impl Patch for $patch {
+            fn of(policy: &Policy) -> &Self {
+                &policy.$field
+            }
+
+            fn of_mut(policy: &mut Policy) -> &mut Self {
+                &mut policy.$field
+            }
+
+            fn given(&self) -> Vec<&'static str> {
+                let placement = self.placement.is_some().then_some(PLACEMENT);
+                self.names().chain(placement).collect()
+            }
+
+            fn take(&mut self, other: &Self, names: &[&str]) {
+                self.take_from(other, names);
+            }
+        }
+    };
+}
+
+patch!(SettingsPatch, queue);
+patch!(ExchangeSettingsPatch, exchange);
+
+/// Whether RabbitMQ has this key in its policies.
+#[must_use]
+pub fn is_rabbitmq_key(key: &str) -> bool {
+    RABBITMQ_KEYS.iter().any(|(known, _)| *known == key)
+}
+
+/// Combines the policies of a kind among those that match. None if there are none.
+pub(super) fn combine<'a, P: Patch>(
+    matching: &[&'a Policy],
+    kind: PolicyKind,
+    rules: Rules,
+) -> Option<Combined<'a>> {
+    let mut policies = Vec::from_iter(matching.iter().copied().filter(|policy| policy.id.kind == kind));
+    policies.sort_by_key(|policy| policy.rank());
+    let highest = *policies.first()?;
+    if policies.len() == 1 || rules.has(OldRule::OnePolicyOfEachKind) {
+        return Some(Combined {
+            policy: Cow::Borrowed(highest),
+            further: Vec::new(),
+        });
+    }
+    let mut with_rabbitmq_key = (policies.iter()).filter(|policy| policy.rabbitmq_keys().next().is_some());
+    let main = with_rabbitmq_key.next().copied().unwrap_or(highest);
+    let (mut patch, mut decided, mut further) = (P::default(), Vec::new(), Vec::new());
+    for policy in policies {
+        let is_main = policy.id == main.id;
+        let by_rabbitmq_keys = Vec::from_iter(policy.rabbitmq_keys().flatten().copied());
+        let mut names = P::of(policy).given();
+        names.retain(|name| {
+            let is_displaced = !is_main && by_rabbitmq_keys.contains(name);
+            !is_displaced && !decided.contains(name) && !policy.leaves_to_others(name)
+        });
+        patch.take(P::of(policy), &names);
+        let excluded = (EXCLUSIVE.iter()).filter(|pair| pair.iter().any(|name| names.contains(name)));
+        decided.extend(names.iter().chain(excluded.flatten()));
+        if is_main {
+            decided.extend(by_rabbitmq_keys);
+        } else if !names.is_empty() {
+            further.push(FurtherPolicy {
+                kind,
+                name: policy.id.name.clone(),
+                settings: names.into_iter().map(str::to_owned).collect(),
+            });
+        }
+    }
+    let mut policy = main.clone();
+    *P::of_mut(&mut policy) = patch;
+    let policy = Cow::Owned(policy);
+    Some(Combined { policy, further })
+}
+
+impl Policy {
+    /// Of two policies of a kind, the one with the lower rank wins.
+    #[must_use]
+    pub fn rank(&self) -> (Reverse<i64>, &PolicyName) {
+        (Reverse(self.priority), &self.id.name)
+    }
+
+    /// For each of RabbitMQ's keys in its definition, the settings that the key gives. The value `reject` of `overflow` is Quorate's.
+    fn rabbitmq_keys(&self) -> impl Iterator<Item = &'static [&'static str]> {
+        let ends = self.definition.match_indices(r#"":"#);
+        ends.filter_map(|(end, _)| {
+            let (before, after) = self.definition.split_at(end);
+            let (_, key) = before.rsplit_once('"')?;
+            let (_, settings) = RABBITMQ_KEYS.iter().find(|(known, _)| *known == key)?;
+            (key != "overflow" || !after.starts_with(r#"":"reject""#)).then_some(*settings)
+        })
+    }
+
+    /// A history needs a limit on its size, which only a policy that ends the history can take away.
+    fn leaves_to_others(&self, name: &str) -> bool {
+        name == "keep_bytes" && self.queue.keep_bytes == Some(0) && self.queue.keep_acked.is_none()
+    }
+}

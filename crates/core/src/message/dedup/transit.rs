@@ -1,0 +1,265 @@
+//! A delayed message is deduplicated, or replaces, when it arrives, and not on its way.
+//!
+//! A message is *in transit* in the delay queue of an exchange, and in a queue that [is used as one](Queue::delays): it waits
+//! there for its TTL to end, and then goes to the dead-letter target. Such a queue may get a consumer after all. So it accepts a
+//! duplicate, passes it on when it expires, and drops it instead of delivering it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::id::dedup_id_without_marks;
+use super::{Comparison, Original, PendingIds};
+use crate::effect::DeadReason;
+use crate::exchange::{Headers, Keys, NO_HEADERS, Routed};
+use crate::ids::{Millis, QueueId};
+use crate::legacy::OldRule;
+use crate::limits::LOOK_AHEAD_STEPS_MAX;
+use crate::machine::state_machine::StateMachine;
+use crate::message::dead_letter::Fields;
+use crate::outcome::{MessageState, RemovalReason};
+use crate::queue::{Queue, Record};
+
+/// What is left to do about the dedup id of a message in transit. Persisted in snapshots and moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Transit {
+    /// The id is a key, or an earlier queue has checked it. No later queue drops the message.
+    Checked,
+    /// The next queue checks it.
+    Unchecked,
+    /// As `Unchecked`, and the message is a duplicate in this queue.
+    Duplicate,
+}
+
+/// How many messages in transit have each key, by the key's digest.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeysInTransit(BTreeMap<u64, u64>);
+
+/// How the targets of a dead letter treat its dedup id.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Arrival {
+    /// It comes from a delay, and has yet to be deduplicated.
+    is_unchecked: bool,
+    /// Its id is a key for one of its targets.
+    is_key: bool,
+}
+
+impl Queue {
+    /// Whether a message with this TTL of its own only waits here for the dead-letter target. A queue whose messages are mostly
+    /// acked is a work queue, also while it has no consumer.
+    pub(super) fn delays(&self, ttl: Millis) -> bool {
+        let (settings, totals) = (&self.head.settings, &self.head.totals);
+        let expires = ttl != Millis(0) || settings.message_ttl != Millis(0);
+        let is_unconsumed = self.consumers.is_empty() && totals.acked <= totals.dead_lettered;
+        settings.is_delay_queue()
+            || expires && settings.sends_dead_letters() && is_unconsumed && !settings.replaces()
+    }
+}
+
+impl Record {
+    pub(crate) fn transit(&self) -> Option<Transit> {
+        self.extra.as_ref()?.transit
+    }
+
+    /// Whether its queue must drop it instead of delivering it.
+    #[inline]
+    pub(crate) fn is_duplicate_in_transit(&self) -> bool {
+        self.transit() == Some(Transit::Duplicate)
+    }
+}
+
+impl StateMachine {
+    /// Whether a queue accepts a duplicate of this original, in order to pass it on.
+    pub(super) fn passes_duplicate_on(&self, queue: QueueId, ttl: Millis, original: &Original) -> bool {
+        let is_consumed = matches!(
+            original.state,
+            MessageState::Leased | MessageState::Gone(RemovalReason::Acked)
+        );
+        !is_consumed && self.existing_queue(queue).delays(ttl) && !self.rules.has(OldRule::DedupOnTheWay)
+    }
+
+    /// Whether a queue remembers which of its messages are cancels, for the queues that they may reach from there.
+    pub(crate) fn passes_cancels_on(&self, queue: QueueId) -> bool {
+        let settings = &self.existing_queue(queue).head.settings;
+        match self.rules.has(OldRule::DedupOnTheWay) {
+            true => !self.rules.has(OldRule::DelayQueueForgetsCancels) && settings.is_delay_queue(),
+            false => settings.sends_dead_letters() && !settings.replaces(),
+        }
+    }
+
+    /// Whether a dead letter replaces in a target. It does after a delay, and when it returns to its own queue.
+    pub(crate) fn replaces_on_arrival(&self, queue: QueueId, reason: DeadReason, target: QueueId) -> bool {
+        self.existing_queue(target).head.settings.replaces()
+            && match self.rules.has(OldRule::DedupOnTheWay) {
+                true => self.existing_queue(queue).head.settings.is_delay_queue(),
+                false => reason == DeadReason::Expired || target == queue,
+            }
+    }
+
+    /// Sets the state of a record with a dedup id that is about to enter a queue, if it is in transit there.
+    pub(super) fn begin_transit(&self, queue: QueueId, record: &mut Record, ttl: Millis, transit: Transit) {
+        if (transit == Transit::Duplicate || self.existing_queue(queue).delays(ttl))
+            && !self.rules.has(OldRule::DedupOnTheWay)
+        {
+            record.extra_mut().transit = Some(transit);
+        }
+    }
+
+    /// Whether the dedup id of a message is a key for one of its targets, or for a queue that it reaches from there after a delay.
+    /// A route that is too long to follow counts as such, which drops no message.
+    pub(super) fn is_key_for(
+        &self,
+        targets: impl Iterator<Item = QueueId>,
+        ttl: Millis,
+        routing_key: &str,
+        headers: Headers<'_>,
+    ) -> bool {
+        if self.rules.has(OldRule::KeysAreDuplicatesElsewhere) {
+            return false;
+        }
+        let mut ahead = Vec::from_iter(targets.map(|target| (target, ttl, routing_key)));
+        let (mut seen, mut routed) = (BTreeSet::new(), Routed::within(LOOK_AHEAD_STEPS_MAX));
+        while let Some((id, ttl, routing_key)) = ahead.pop() {
+            let queue = self.existing_queue(id);
+            let settings = &queue.head.settings;
+            if settings.replaces() {
+                return true;
+            }
+            if !queue.delays(ttl) || !seen.insert(id) {
+                continue;
+            }
+            let own = settings.dead_letter_routing_key.as_deref().unwrap_or(routing_key);
+            let next = settings.dead_letter_queue.as_ref();
+            let next = next.and_then(|name| self.addressable_queue(name));
+            ahead.extend(next.map(|next| (next, Millis(0), routing_key)));
+            let exchange = settings.dead_letter_exchange.as_ref();
+            if let Some(exchange) = exchange.and_then(|name| self.exchanges.names.get(name)) {
+                self.route(*exchange, Keys { own, extra: &[] }, headers, &mut routed);
+                ahead.extend(routed.queues.iter().map(|next| (*next, Millis(0), own)));
+            }
+            if routed.is_cut_short || seen.len() > LOOK_AHEAD_STEPS_MAX {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// How these targets treat the dedup id of a message that leaves a queue for them.
+    pub(crate) fn arrival(
+        &self,
+        queue: QueueId,
+        letter: &Record,
+        reason: DeadReason,
+        targets: &BTreeSet<QueueId>,
+        fields: Option<&Fields>,
+    ) -> Arrival {
+        let is_unchecked = match letter.transit() {
+            Some(transit) => transit != Transit::Checked && reason == DeadReason::Expired,
+            None => letter.dedup_id().is_some() && self.existing_queue(queue).head.settings.is_delay_queue(),
+        };
+        let is_key = is_unchecked && targets.len() > 1 && {
+            let routing_key = fields.and_then(|fields| fields.routing_key.as_deref());
+            let headers = Headers {
+                values: fields.map_or(&NO_HEADERS, |fields| &fields.headers),
+                shortened: true,
+            };
+            let targets = targets.iter().copied();
+            self.is_key_for(targets, Millis(0), routing_key.unwrap_or_default(), headers)
+        };
+        Arrival { is_unchecked, is_key }
+    }
+
+    /// Whether a target drops a dead letter as a duplicate.
+    pub(crate) fn drops_on_arrival(&self, target: QueueId, letter: &Record, arrival: Arrival) -> bool {
+        let original = self.original_on_arrival(target, letter, arrival);
+        original
+            .is_some_and(|original| arrival.is_key || !self.passes_duplicate_on(target, Millis(0), &original))
+    }
+
+    /// Deduplicates a dead letter that is about to enter a target, which does not drop it.
+    pub(crate) fn note_arrival(&mut self, target: QueueId, letter: &mut Record, arrival: Arrival) {
+        if letter.dedup_id().is_none() {
+            return;
+        }
+        let is_duplicate = self.original_on_arrival(target, letter, arrival).is_some()
+            && self.existing_queue(target).delays(Millis(0));
+        let transit = match arrival.is_unchecked && !arrival.is_key {
+            true if is_duplicate => Transit::Duplicate,
+            true => Transit::Unchecked,
+            false => Transit::Checked,
+        };
+        if transit != Transit::Duplicate {
+            let comparison = self.comparison_on_arrival(target, letter, arrival);
+            self.remember_in_queue(target, letter, comparison);
+        }
+        self.begin_transit(target, letter, Millis(0), transit);
+    }
+
+    /// Another copy of the same message is no original.
+    fn original_on_arrival(&self, target: QueueId, letter: &Record, arrival: Arrival) -> Option<Original> {
+        let comparison = self.comparison_on_arrival(target, letter, arrival);
+        let original = self.known_to_queue(target, comparison, &PendingIds::default())?;
+        (original.first.as_moved() != letter.id.as_moved() || self.rules.has(OldRule::DedupOnTheWay))
+            .then_some(original)
+    }
+
+    /// The headers of a record are not in memory, so its id counts as that of the target's `dedup_header`.
+    fn comparison_on_arrival<'a>(
+        &self,
+        target: QueueId,
+        letter: &'a Record,
+        arrival: Arrival,
+    ) -> Comparison<'a> {
+        match letter.dedup_id().filter(|_| arrival.is_unchecked) {
+            Some(dedup_id) => self.comparison(target, dedup_id, |_| true, arrival.is_key),
+            None => Comparison::Never,
+        }
+    }
+}
+
+impl KeysInTransit {
+    /// A record has entered a queue.
+    #[inline]
+    pub(crate) fn add(&mut self, record: &Record) {
+        if let Some(digest) = digest_in_transit(record) {
+            *self.0.entry(digest).or_default() += 1;
+        }
+    }
+
+    /// A record has left its queue.
+    #[inline]
+    pub(crate) fn remove(&mut self, record: &Record) {
+        if let Some(digest) = digest_in_transit(record) {
+            let count = self.0.get_mut(&digest).expect("it was counted");
+            *count -= 1;
+            if *count == 0 {
+                self.0.remove(&digest);
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn contains(&self, key: &str) -> bool {
+        self.0.contains_key(&xxh3_64(key.as_bytes()))
+    }
+}
+
+impl StateMachine {
+    /// The index of the keys in transit, from the records.
+    pub(crate) fn recount_in_transit(&self) -> KeysInTransit {
+        let mut keys = KeysInTransit::default();
+        let queues = self.queues.values().filter(|queue| queue.lookup.dedup_ids() > 0);
+        (queues.flat_map(|queue| queue.records.iter())).for_each(|(_, record)| keys.add(record));
+        keys
+    }
+}
+
+#[inline]
+fn digest_in_transit(record: &Record) -> Option<u64> {
+    record.transit()?;
+    Some(xxh3_64(dedup_id_without_marks(record.dedup_id()?).as_bytes()))
+}

@@ -1,0 +1,57 @@
+//! The defaults of a new queue that its stored settings cannot have, because a stored default never changes.
+//!
+//! They are stored as values, and marked as *implied*: nobody has asked for them, so they give way to a policy and to a limit
+//! that is set in Quorate's own terms.
+
+use crate::command::{Overflow, Settings, SettingsPatch};
+use crate::limits::BACKOFF_INITIAL_DEFAULT;
+
+impl Settings {
+    /// What happens at `max_length` and `max_bytes`. RabbitMQ's default, which drops messages, holds only for RabbitMQ's limits.
+    #[must_use]
+    #[inline]
+    pub fn length_overflow(&self) -> Overflow {
+        match self.has_length_limit() && self.is_overflow_implied() {
+            true => Overflow::Reject,
+            false => self.overflow,
+        }
+    }
+
+    /// Of declared settings: whether a new queue like this gets a backoff. One that an AMQP client declares has none, as in RabbitMQ.
+    #[must_use]
+    pub fn has_native_defaults(&self) -> bool {
+        !self.dead_letter_history && !self.is_stream()
+    }
+
+    /// Adds the defaults that a declare with this patch leaves to the broker.
+    pub(crate) fn imply_defaults(&mut self, patch: &SettingsPatch) {
+        self.has_implied_overflow = self.has_default_overflow_of_amqp().then_some(());
+        if self.has_native_defaults() && patch.backoff_initial.is_none() {
+            self.backoff_initial = BACKOFF_INITIAL_DEFAULT;
+            self.has_implied_backoff = Some(());
+        }
+    }
+
+    /// The settings that an update names are no longer implied.
+    pub(crate) fn adopt_named(&mut self, patch: &SettingsPatch) {
+        self.has_implied_overflow.take_if(|()| patch.overflow.is_some());
+        self.has_implied_backoff
+            .take_if(|()| patch.backoff_initial.is_some());
+    }
+
+    /// Whether neither a declare, an update nor a policy has named the overflow.
+    pub(crate) fn is_overflow_implied(&self) -> bool {
+        self.has_implied_overflow.is_some() && self.overridden_by("overflow").is_none()
+    }
+
+    pub(crate) fn has_length_limit(&self) -> bool {
+        self.length_max != 0 || self.bytes_max != 0
+    }
+
+    /// Of declared settings: whether an AMQP client has declared the queue without `x-overflow`.
+    pub(crate) fn has_default_overflow_of_amqp(&self) -> bool {
+        self.dead_letter_history
+            && self.overflow == Overflow::DropHead
+            && !self.arguments.contains_key("x-overflow")
+    }
+}

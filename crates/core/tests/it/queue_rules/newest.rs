@@ -1,0 +1,335 @@
+//! The newest message wins: beside other queues, after a delay, and against a retry or a repeated request.
+
+use quorate_core::MachineVersion;
+use quorate_core::command::{
+    Command, DEDUP_CANCEL_HEADER, DedupMarks, DedupMode, ExchangeSettingsPatch, NewMessage, Origin, Overflow,
+    Publish, SettingsPatch, Target, Verdict,
+};
+use quorate_core::effect::Leased;
+use quorate_core::ids::{MessageId, Millis};
+use quorate_core::limits::REPLACED_AT_ONCE_MAX;
+
+use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
+use crate::streams::stream;
+
+const KEY: &str = "article-7";
+
+pub(crate) fn keyed(dedup_id: &str, marks: DedupMarks) -> NewMessage {
+    let mut keyed = message("", 0);
+    let fields = keyed.routing_fields.get_or_insert_default();
+    dedup_id.clone_into(&mut fields.dedup_id);
+    marks.append_to(&mut fields.dedup_id);
+    keyed
+}
+
+pub(crate) fn edit() -> NewMessage {
+    keyed(KEY, DedupMarks::default())
+}
+
+pub(crate) fn cancel() -> NewMessage {
+    let mut cancel = edit();
+    let headers = &mut cancel.routing_fields.get_or_insert_default().headers;
+    headers.insert(DEDUP_CANCEL_HEADER.to_owned(), "true".to_owned());
+    cancel
+}
+
+fn retry_of(leased: &Leased) -> NewMessage {
+    let origin = Some(Origin::of(leased, None));
+    keyed(
+        KEY,
+        DedupMarks {
+            origin,
+            ..DedupMarks::default()
+        },
+    )
+}
+
+fn replacing() -> SettingsPatch {
+    patch!(dedup_mode: DedupMode::Replace)
+}
+
+pub(crate) fn delaying(ttl: u64, target: &str) -> SettingsPatch {
+    patch!(message_ttl: Millis(ttl), dead_letter_queue: Some(queue(target)))
+}
+
+impl Log {
+    fn put(&mut self, name: &str, message: NewMessage) -> MessageId {
+        self.put_to(Target::Queue(queue(name)), message)
+    }
+
+    fn put_to(&mut self, target: Target, message: NewMessage) -> MessageId {
+        let messages = vec![message];
+        self.run(Command::Publish(Publish { target, messages }));
+        let index = self.broker.index();
+        MessageId { index, number: 0 }
+    }
+
+    fn drain(&mut self, name: &str) -> Vec<MessageId> {
+        let leases = Vec::from_iter(std::iter::from_fn(|| self.get(name)));
+        self.settle(&leases, &Verdict::Ack);
+        leases.iter().map(|leased| leased.message).collect()
+    }
+
+    /// Declares an exchange with a window, and binds these queues.
+    fn fan_out(&mut self, queues: &[&str]) -> Target {
+        let settings = ExchangeSettingsPatch {
+            dedup_window: Some(Millis(60_000)),
+            ..ExchangeSettingsPatch::default()
+        };
+        self.run(declare_exchange("shop", settings));
+        for name in queues {
+            self.run(Command::Bind(binding("shop", name, "")));
+        }
+        Target::Exchange {
+            name: exchange("shop"),
+            mandatory: true,
+        }
+    }
+}
+
+#[test]
+fn a_key_is_no_duplicate_for_the_exchange_or_the_other_queues() {
+    for (version, beside, published) in [
+        (6, "reindex", 1),
+        (7, "reindex", 3),
+        (7, "wait", 3),
+        (7, "plain", 1),
+    ] {
+        let mut log = Log::at(MachineVersion(version));
+        log.declare("events", stream(patch!()));
+        log.declare("reindex", replacing());
+        log.declare("wait", delaying(100, "reindex"));
+        log.declare("plain", patch!());
+        let shop = log.fan_out(&["events", beside]);
+        for _ in 0..3 {
+            log.put_to(shop.clone(), edit());
+        }
+        assert_eq!(
+            log.counts("events").published,
+            published,
+            "{version}, beside {beside}"
+        );
+    }
+}
+
+#[test]
+fn a_message_replaces_when_it_arrives_and_an_older_one_does_not() {
+    let mut log = Log::new();
+    log.declare("reindex", replacing());
+    log.declare("short", delaying(100, "reindex"));
+    log.declare("long", delaying(500, "short"));
+    log.put("long", edit());
+    log.put("short", edit());
+    let newest = log.put("short", edit());
+    log.pass(100);
+    assert_eq!(log.drain("reindex"), [newest]);
+    log.pass(400);
+    log.pass(100);
+    assert_eq!(
+        (log.drain("reindex"), log.counts("reindex").replaced),
+        (vec![], 2)
+    );
+}
+
+#[test]
+fn a_cancel_removes_older_messages_whichever_of_them_is_delayed() {
+    for (of_edit, of_cancel) in [("wait", "reindex"), ("reindex", "wait"), ("wait", "wait")] {
+        let mut log = Log::new();
+        log.declare("reindex", replacing());
+        log.declare("wait", delaying(100, "reindex"));
+        log.put(of_edit, edit());
+        log.put(of_cancel, cancel());
+        log.pass(100);
+        assert_eq!(log.drain("reindex"), [], "{of_edit}, {of_cancel}");
+    }
+}
+
+#[test]
+fn a_delayed_cancel_leaves_a_newer_message() {
+    let mut log = Log::new();
+    log.declare("reindex", replacing());
+    log.declare("wait", delaying(100, "reindex"));
+    log.put("wait", cancel());
+    let newer = log.put("reindex", edit());
+    log.pass(100);
+    assert_eq!(log.drain("reindex"), [newer]);
+}
+
+#[test]
+fn a_key_is_remembered_beyond_its_limit_while_an_older_message_is_on_its_way() {
+    let mut log = Log::new();
+    log.declare(
+        "reindex",
+        patch!(dedup_mode: DedupMode::Replace, dedup_count_max: 2),
+    );
+    log.declare("wait", delaying(1_000_000, "reindex"));
+    log.put("wait", edit());
+    log.put("reindex", cancel());
+    for number in 0..10 {
+        log.put("reindex", keyed(&number.to_string(), DedupMarks::default()));
+        log.drain("reindex");
+    }
+    log.pass(1_000_000);
+    assert_eq!(log.drain("reindex"), []);
+}
+
+#[test]
+fn a_message_that_has_waited_for_room_does_not_replace_a_newer_one() {
+    let mut log = Log::new();
+    log.declare(
+        "reindex",
+        patch!(dedup_mode: DedupMode::Replace, length_max: 1, overflow: Overflow::Reject),
+    );
+    log.declare("wait", delaying(100, "reindex"));
+    log.publish("reindex", &[0]);
+    log.put("wait", edit());
+    log.pass(100);
+    assert_eq!(log.counts("wait").dead, 1);
+    log.drain("reindex");
+    let newer = log.put("reindex", edit());
+    log.pass(1_000);
+    assert_eq!((log.counts("wait").dead, log.drain("reindex")), (0, vec![newer]));
+}
+
+#[test]
+fn a_ttl_queue_leaves_deduplication_to_the_queues_behind_it() {
+    let mut log = Log::new();
+    log.run(declare_exchange("out", ExchangeSettingsPatch::default()));
+    log.declare(
+        "wait",
+        patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("out"))),
+    );
+    for name in ["mail", "billing"] {
+        log.declare(name, patch!());
+        log.run(Command::Bind(binding("out", name, name)));
+    }
+    let sent = ["mail", "billing", "mail"].map(|name| {
+        let mut message = edit();
+        name.clone_into(&mut message.routing_fields.get_or_insert_default().routing_key);
+        log.put("wait", message)
+    });
+    log.pass(100);
+    assert_eq!([log.drain("mail"), log.drain("billing")], [[sent[0]], [sent[1]]]);
+    assert_eq!((log.counts("wait").dropped, log.counts("wait").dead), (1, 0));
+}
+
+#[test]
+fn a_work_queue_with_a_ttl_delivers_no_duplicate() {
+    let mut log = Log::new();
+    log.declare("failed", patch!());
+    log.declare("jobs", delaying(60_000, "failed"));
+    let first = log.put("jobs", edit());
+    log.put("jobs", edit());
+    assert_eq!(log.drain("jobs"), [first]);
+    log.put("jobs", edit());
+    assert_eq!(
+        (log.counts("jobs").published, log.counts("jobs").duplicates),
+        (2, 1)
+    );
+}
+
+#[test]
+fn a_retry_is_no_duplicate_but_its_repeat_is() {
+    for settings in [patch!(), replacing()] {
+        let mut log = Log::new();
+        log.declare("jobs", settings);
+        log.put("jobs", edit());
+        let leased = log.get("jobs").unwrap();
+        let retry = log.put("jobs", retry_of(&leased));
+        log.put("jobs", retry_of(&leased));
+        log.settle(&[leased], &Verdict::Ack);
+        assert_eq!(log.drain("jobs"), [retry]);
+    }
+}
+
+#[test]
+fn a_retry_neither_replaces_nor_outlives_a_newer_message() {
+    for (newer_is_done, retry_is_first) in [(false, false), (true, false), (false, true)] {
+        let mut log = Log::new();
+        log.declare("prices", replacing());
+        log.put("prices", edit());
+        let leased = log.get("prices").unwrap();
+        log.settle(std::slice::from_ref(&leased), &Verdict::Ack);
+        if retry_is_first {
+            log.put("prices", retry_of(&leased));
+        }
+        let newer = log.put("prices", edit());
+        let mut delivered = if newer_is_done {
+            log.drain("prices")
+        } else {
+            Vec::new()
+        };
+        if !retry_is_first {
+            log.put("prices", retry_of(&leased));
+        }
+        delivered.extend(log.drain("prices"));
+        assert_eq!(delivered, [newer], "{newer_is_done}, {retry_is_first}");
+    }
+}
+
+#[test]
+fn a_repeated_request_neither_replaces_nor_cancels_a_newer_message() {
+    for mut repeated in [edit(), cancel()] {
+        let mut log = Log::new();
+        log.declare("prices", replacing());
+        let dedup_id = &mut repeated.routing_fields.get_or_insert_default().dedup_id;
+        DedupMarks::default().with_request(Some("1")).append_to(dedup_id);
+        log.put("prices", repeated.clone());
+        let newer = log.put(
+            "prices",
+            keyed(KEY, DedupMarks::default().with_request(Some("2"))),
+        );
+        log.put("prices", repeated);
+        assert_eq!(log.drain("prices"), [newer]);
+    }
+}
+
+#[test]
+fn the_key_of_the_plugin_acts_only_in_a_queue_that_was_declared_for_it() {
+    let of_plugin = patch!(dedup_header: Some("x-deduplication-header".to_owned()));
+    for (settings, ready) in [(of_plugin, 1), (patch!(), 2), (replacing(), 2)] {
+        let mut log = Log::new();
+        log.declare("jobs", settings);
+        for _ in 0..2 {
+            log.put(
+                "jobs",
+                keyed(
+                    KEY,
+                    DedupMarks {
+                        is_of_plugin: true,
+                        ..DedupMarks::default()
+                    },
+                ),
+            );
+        }
+        assert_eq!(log.counts("jobs").ready, ready);
+    }
+}
+
+#[test]
+fn a_backlog_is_replaced_over_several_entries_and_not_delivered_meanwhile() {
+    const BACKLOG: u64 = 12_000;
+    for (version, is_at_once) in [(6, true), (7, false)] {
+        let mut log = Log::at(MachineVersion(version));
+        log.declare("reindex", patch!(dedup_window: Millis(0)));
+        for _ in 0..3 {
+            let backlog = vec![edit(); BACKLOG as usize / 3];
+            log.run(Command::Publish(Publish::to_queue(queue("reindex"), backlog)));
+        }
+        log.run(Command::UpdateQueue {
+            name: queue("reindex"),
+            settings: Box::new(replacing()),
+        });
+        let newest = log.put("reindex", edit());
+        let replaced = log.counts("reindex").replaced;
+        assert!(
+            replaced > REPLACED_AT_ONCE_MAX as u64 && (replaced == BACKLOG) == is_at_once,
+            "{replaced}"
+        );
+        if !is_at_once {
+            assert_eq!(log.broker.next_deadline(), Some(log.broker.now()));
+            assert_eq!(log.get("reindex"), None);
+        }
+        assert_eq!(log.drain("reindex"), [newest]);
+    }
+}
