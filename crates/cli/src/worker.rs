@@ -81,7 +81,7 @@ fn spawn(command: &str, delivery: &Delivery, vhost: Option<&str>) -> io::Result<
     shell.spawn()
 }
 
-fn environment(delivery: &Delivery) -> [(&'static str, String); 16] {
+fn environment(delivery: &Delivery) -> [(&'static str, String); 17] {
     let headers = serde_json::to_string(delivery.headers()).unwrap_or_default();
     let mut properties = delivery
         .properties_json()
@@ -95,6 +95,7 @@ fn environment(delivery: &Delivery) -> [(&'static str, String); 16] {
     let text = |text: Option<&str>| text.unwrap_or_default().replace('\0', "");
     [
         ("QUORATE_MESSAGE_ID", delivery.message_id().to_owned()),
+        ("QUORATE_PUBLISH_STAMP", delivery.publish_stamp().to_string()),
         ("QUORATE_QUEUE", delivery.queue().to_owned()),
         ("QUORATE_TOKEN", delivery.token().to_owned()),
         ("QUORATE_FENCE", delivery.fence().to_string()),

@@ -189,6 +189,13 @@ impl Delivery {
         self.wire.published_at_ms
     }
 
+    /// Tells this message from one with the same [id](Self::message_id) in another cluster, or before a disk was put back. Compare it
+    /// only for equality. It is 0 if the node's release has no stamps.
+    #[must_use]
+    pub fn publish_stamp(&self) -> u64 {
+        self.wire.publish_stamp
+    }
+
     /// The body.
     #[must_use]
     pub fn body(&self) -> &Bytes {

@@ -3,8 +3,9 @@
 //! The broker delivers *at least once*. If a worker crashes between its work and its ack, or its lease
 //! expires meanwhile, the message is redelivered. A [`Transaction`](crate::Transaction) gives exactly-once
 //! effects within the broker. This module gives them in your own database, by committing the work and the
-//! message id in *one* database transaction. A message has been processed if and only if its id is in the
-//! database.
+//! message id in *one* database transaction. A message has been processed if and only if its id and its
+//! [stamp](crate::Delivery::publish_stamp) are in the database. The stamp tells messages apart if ids repeat,
+//! as in a new cluster or on a disk that was put back from a copy.
 //!
 //! # How it works
 //!
@@ -88,9 +89,9 @@ pub trait Store<H>: Send {
     /// Processes a delivery unless its message was already processed. An implementation must do the following
     /// in one durable transaction:
     ///
-    /// 1. Insert the [message id](Delivery::message_id) under the handler's name. If it already exists, roll
-    ///    back and return [`Applied::Before`]. If another transaction is inserting it, wait for that one to
-    ///    end.
+    /// 1. Insert the [message id](Delivery::message_id) and the [stamp](Delivery::publish_stamp) under the
+    ///    handler's name. If they already exist, roll back and return [`Applied::Before`]. A stamp of 0 matches
+    ///    every stamp. If another transaction is inserting them, wait for that one to end.
     /// 2. Run the handler. If it fails, roll back and return [`Applied::Failed`].
     /// 3. Commit and return [`Applied::Now`].
     ///

@@ -43,6 +43,8 @@ pub struct Delivery {
     pub priority: u32,
     /// Its AMQP properties, with `x-death` among the headers of a dead letter.
     pub properties: Option<Properties>,
+    /// Tells it from a message with the same id in another cluster, or before a disk was put back.
+    pub publish_stamp: u64,
     /// When it was published.
     pub published_at_ms: u64,
     /// The queue that it is leased from.
@@ -151,6 +153,7 @@ pub fn delivery(delivery: &quorate_client::Delivery) -> Value {
         redelivered: delivery.redelivered(),
         leased_until_ms: delivery.leased_until_ms(),
         published_at_ms: delivery.published_at_ms(),
+        publish_stamp: delivery.publish_stamp(),
         priority: delivery.priority(),
         exchange: delivery.exchange().map(str::to_owned),
         routing_key: delivery.routing_key().map(str::to_owned),

@@ -40,6 +40,15 @@ const SCHEMA: &str = "
     CREATE INDEX IF NOT EXISTS quorate_processed_by_age ON quorate_processed (processed_at);
 ";
 
+/// Added to a new table as to one of a release without stamps, whose rows get 0.
+const STAMP_COLUMN: &str = "ALTER TABLE quorate_processed ADD COLUMN stamp INTEGER NOT NULL DEFAULT 0";
+
+/// Changes no row if the message has been processed. Another stamp means another message, which takes the row over.
+const RECORD: &str = "
+    INSERT INTO quorate_processed (handler, message_id, fence, stamp) VALUES (?1, ?2, ?3, ?4)
+    ON CONFLICT DO UPDATE SET fence = ?3, stamp = ?4, processed_at = unixepoch() WHERE ?4 != 0 AND stamp NOT IN (0, ?4)
+";
+
 impl SqliteStore {
     /// Opens or creates a database file for the handler with this name. Enables write-ahead logging, so that
     /// readers do not wait for workers.
@@ -60,9 +69,14 @@ impl SqliteStore {
     /// # Errors
     ///
     /// Fails if the database cannot be written.
-    pub fn new(connection: Connection, handler: impl Into<String>) -> rusqlite::Result<Self> {
+    pub fn new(mut connection: Connection, handler: impl Into<String>) -> rusqlite::Result<Self> {
         connection.pragma_update(None, "synchronous", "full")?;
-        connection.execute_batch(SCHEMA)?;
+        let setup = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        setup.execute_batch(SCHEMA)?;
+        if !setup.column_exists(None, "quorate_processed", "stamp")? {
+            setup.execute_batch(STAMP_COLUMN)?;
+        }
+        setup.commit()?;
         Ok(Self {
             connection,
             handler: handler.into(),
@@ -116,11 +130,12 @@ impl SqliteStore {
             .connection
             .transaction_with_behavior(TransactionBehavior::Immediate)?;
         let added = transaction.execute(
-            "INSERT OR IGNORE INTO quorate_processed (handler, message_id, fence) VALUES (?1, ?2, ?3)",
+            RECORD,
             (
                 self.handler.as_str(),
                 delivery.message_id(),
                 delivery.fence().cast_signed(),
+                delivery.publish_stamp().cast_signed(),
             ),
         )?;
         if added == 0 {
@@ -167,10 +182,15 @@ mod tests {
     use crate::delivery::Origin;
 
     fn delivery(message_id: &str, fence: u64) -> Delivery {
+        stamped(message_id, fence, 1_000)
+    }
+
+    fn stamped(message_id: &str, fence: u64, publish_stamp: u64) -> Delivery {
         let client = Client::builder().endpoint("nobody:1").connect_lazy();
         let wire = v1::Delivery {
             message_id: message_id.to_owned(),
             fence,
+            publish_stamp,
             ..Default::default()
         };
         Delivery::new(wire, Origin::Leased(client.unwrap()))
@@ -207,6 +227,31 @@ mod tests {
         let hint = store.apply(&delivery("1-0", 9), &mut work).await;
         assert_eq!(hint.unwrap(), Applied::Before);
         assert_eq!((worked(&store), store.fence("1-0").unwrap()), (1, Some(7)));
+    }
+
+    #[tokio::test]
+    async fn a_new_message_with_a_used_id_is_worked_on() {
+        let mut store = store("credit");
+        for (stamp, expected) in [
+            (5, Applied::Now),
+            (6, Applied::Now),
+            (6, Applied::Before),
+            (0, Applied::Before),
+        ] {
+            let applied = store.apply(&stamped("1-0", 7, stamp), &mut work).await;
+            assert_eq!(applied.unwrap(), expected, "{stamp}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_row_of_a_release_without_stamps_counts_as_processed() {
+        let connection = Connection::open_in_memory().unwrap();
+        connection.execute_batch(SCHEMA).unwrap();
+        let row = "INSERT INTO quorate_processed (handler, message_id, fence) VALUES ('credit', '1-0', 7)";
+        connection.execute_batch(row).unwrap();
+        let mut store = SqliteStore::new(connection, "credit").unwrap();
+        let applied = store.apply(&delivery("1-0", 8), &mut work).await;
+        assert_eq!(applied.unwrap(), Applied::Before);
     }
 
     #[tokio::test]

@@ -89,6 +89,7 @@ pub(crate) fn delivery(
         redelivered: leased.redelivered,
         leased_until_ms: offset.show(leased.leased_until),
         published_at_ms: offset.show(leased.published_at),
+        publish_stamp: leased.publish_stamp(),
         body: content.body,
         headers: content.headers,
         last_error: leased.last_error,

@@ -241,6 +241,7 @@ pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> jso
         redelivered: leased.redelivered,
         leased_until_ms: offset.show(leased.leased_until),
         published_at_ms: offset.show(leased.published_at),
+        publish_stamp: leased.publish_stamp(),
         headers: content.headers,
         exchange: given(content.exchange),
         routing_key: given(content.routing_key),

@@ -1688,9 +1688,6 @@ pub struct Properties {
     /// The routing keys of `CC` and `BCC`.
     #[prost(string, repeated, tag = "10")]
     pub extra_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Only a message with the same `dedup_id` and the same body is its duplicate.
-    #[prost(bool, tag = "11")]
-    pub dedups_by_body: bool,
 }
 /// Between any node and a node that has a replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

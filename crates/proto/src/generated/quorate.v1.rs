@@ -268,8 +268,8 @@ pub struct QueueSettings {
     /// The message TTL: up to 10 years; 0 (default) = none. A message does not expire while it is leased.
     #[prost(uint64, optional, tag = "7")]
     pub message_ttl_ms: ::core::option::Option<u64>,
-    /// The delay before the first retry after an expired lease or a nack without a delay. 0 (default) retries
-    /// immediately.
+    /// The delay before the first retry after an expired lease or a nack without a delay; default 6 s.
+    /// 0 retries immediately.
     #[prost(uint64, optional, tag = "8")]
     pub backoff_initial_ms: ::core::option::Option<u64>,
     /// The maximum retry delay; default 60 s. The delay doubles with each attempt.
@@ -457,7 +457,7 @@ pub struct Partial {
 /// The policies that apply to a queue or an exchange, whose `settings` are the effective ones.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppliedPolicies {
-    /// Their names; empty = none.
+    /// The main one of each kind: the one whose RabbitMQ keys apply, or else the highest. Empty = none.
     #[prost(string, tag = "1")]
     pub policy: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -467,6 +467,12 @@ pub struct AppliedPolicies {
     pub sources: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         i32,
+    >,
+    /// For each setting that comes from another policy than the main one of its kind, that policy's name.
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub setting_policies: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
     >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1033,6 +1039,10 @@ pub struct Delivery {
     /// As MessageInfo.properties_json. Set only if the lease request or the consumer has `with_properties`.
     #[prost(string, tag = "19")]
     pub properties_json: ::prost::alloc::string::String,
+    /// Tells this message from one with the same `message_id` in another cluster, or before a disk was put back. Compare it only for
+    /// equality. 0 = unknown.
+    #[prost(uint64, tag = "20")]
+    pub publish_stamp: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeadLetterInfo {
@@ -1849,7 +1859,7 @@ pub struct ReplayResponse {
     /// Of their bodies.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// Retention has removed messages before the replay reached them.
+    /// Retention, a trim or a recovery has removed messages before the replay reached them.
     #[prost(bool, tag = "3")]
     pub has_missed: bool,
     /// About how many kept messages are still to be examined, matching or not.
@@ -2685,8 +2695,7 @@ pub mod broker_client {
                 .insert(GrpcMethod::new("quorate.v1.Broker", "ListQueues"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history,
-        /// if the caller may trim that.
+        /// Removes a queue's messages, except leased ones. Its history stays.
         pub async fn purge_queue(
             &mut self,
             request: impl tonic::IntoRequest<super::PurgeQueueRequest>,
@@ -3448,8 +3457,7 @@ pub mod broker_server {
             tonic::Response<super::ListQueuesResponse>,
             tonic::Status,
         >;
-        /// Removes a queue's messages, except leased ones. A purge of ready messages also empties its history,
-        /// if the caller may trim that.
+        /// Removes a queue's messages, except leased ones. Its history stays.
         async fn purge_queue(
             &self,
             request: tonic::Request<super::PurgeQueueRequest>,
@@ -8223,6 +8231,9 @@ pub struct ScheduleInfo {
     /// An occurrence is due, and waits for this shard, which has no leader.
     #[prost(uint32, optional, tag = "9")]
     pub waiting_for_shard: ::core::option::Option<u32>,
+    /// An occurrence has been due for over 5 s, and waits for room or for a leader.
+    #[prost(bool, tag = "10")]
+    pub overdue: bool,
 }
 /// Occurrences since the schedule was added, including those of RunSchedule.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
