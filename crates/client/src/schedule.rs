@@ -68,6 +68,13 @@ pub struct ScheduleInfo {
     /// An occurrence is due, and waits for this shard, which has no leader.
     #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
     pub waiting_for_shard: Option<u32>,
+    /// An occurrence has been due for over 5 s, and waits for room or for a leader.
+    #[cfg_attr(
+        feature = "json",
+        serde(skip_serializing_if = "std::ops::Not::not"),
+        schema(required = false)
+    )]
+    pub overdue: bool,
     /// The next planned times, in milliseconds since the Unix epoch: three, one in a list, none while paused.
     pub next_ms: Vec<u64>,
     /// The same times as RFC 3339, with the offset of the schedule's zone.
@@ -366,6 +373,7 @@ impl From<v1::ScheduleInfo> for ScheduleInfo {
             owner: given(wire.owner),
             paused: wire.paused,
             waiting_for_shard: wire.waiting_for_shard,
+            overdue: wire.overdue,
             next_ms: wire.next_ms,
             next_local: wire.next_local,
             counts: wire.counts.unwrap_or_default().into(),

@@ -358,3 +358,24 @@ async fn delivery_limits_are_settings_arguments_and_policy_keys() -> Result<()> 
     assert_eq!(settings["max_leased"], 0);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_occurrence_waits_for_room_in_its_queue() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let (cluster, client) = (nodes.cluster(), nodes.cluster().client().await?);
+    client.declare_queue("full").max_length(1).send().await?;
+    client.publish("full", "in the way").await?;
+    let schedule = json!({ "queue": "full", "every_ms": 12_000, "message": { "body": "x" } });
+    call(&nodes, 0, "PUT /api/v1/schedules/bill", schedule).await?;
+
+    let overdue = async || client.get_schedule("bill").await.ok().filter(|it| it.overdue);
+    let planned = cluster
+        .wait_until("an overdue occurrence", overdue)
+        .await?
+        .next_ms[0];
+    client.purge_queue("full").send().await?;
+    let last = async || client.get_schedule("bill").await.ok()?.last;
+    let last = cluster.wait_until("the occurrence", last).await?;
+    assert_eq!((&*last.result, last.planned_ms), ("published", planned));
+    Ok(())
+}

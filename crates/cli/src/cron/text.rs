@@ -154,6 +154,7 @@ fn state(info: &ScheduleInfo) -> String {
     match info.waiting_for_shard {
         Some(shard) => format!("waiting for shard {shard}"),
         None if info.paused => "paused".to_owned(),
+        None if info.overdue => "overdue".to_owned(),
         None => "active".to_owned(),
     }
 }

@@ -98,6 +98,7 @@ pub(crate) fn schedule_info(view: ScheduleView) -> v1::ScheduleInfo {
             .as_ref()
             .map_or_else(String::new, |owner| owner.name.to_string()),
         paused: schedule.next == Next::Paused,
+        overdue: view.is_overdue,
         waiting_for_shard: view.waiting_for.map(|shard| shard.0.into()),
         next_ms,
         next_local,

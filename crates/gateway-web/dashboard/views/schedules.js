@@ -189,8 +189,9 @@ function timing({ cron, zone, every_ms }) {
  * @param {Schedule} schedule
  * @returns {HTMLElement}
  */
-function state({ paused, waiting_for_shard: shard }) {
+function state({ paused, overdue, waiting_for_shard: shard }) {
   if (shard) return badge(`waiting for shard ${shard}`, "danger");
+  if (overdue) return badge("overdue", "danger");
   return paused ? badge("paused", "warning") : badge("active", "good");
 }
 

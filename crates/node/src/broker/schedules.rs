@@ -14,7 +14,8 @@ use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
 use crate::common::publication::Publication;
 use crate::controllers::schedule::{
-    Calendar, awaited_shard, calendar, is_schedule_placed, last_refusal, message, publish_placed_occurrence,
+    Calendar, awaited_shard, calendar, is_overdue, is_schedule_placed, last_refusal, message,
+    publish_placed_occurrence,
 };
 use crate::groups::RaftGroups;
 
@@ -47,6 +48,8 @@ pub struct ScheduleView {
     pub message: Option<Publication>,
     /// An occurrence is due, and waits for this shard, which has no leader.
     pub waiting_for: Option<ShardId>,
+    /// An occurrence has been due for several seconds, and waits for room or for a leader.
+    pub is_overdue: bool,
 }
 
 impl Broker {
@@ -123,6 +126,7 @@ impl Broker {
                 id,
                 &schedule,
                 (publish, content),
+                false,
             ))
             .await?;
             (
@@ -254,6 +258,7 @@ impl ScheduleView {
         Self {
             upcoming: times.map(|at| (at, calendar::local_text(timing, at))).collect(),
             waiting_for: awaited_shard(groups, &schedule),
+            is_overdue: is_overdue(&schedule, groups.wall_time()),
             schedule,
             message: None,
         }

@@ -13,7 +13,7 @@ use crate::access::{Action, Rights, without_secrets};
 use crate::broker::Broker;
 use crate::common::error::BrokerError;
 use crate::common::words::count;
-use crate::controllers::schedule::last_refusal;
+use crate::controllers::schedule::{is_overdue, last_refusal};
 use crate::shard::stats::Dropped;
 
 /// An exchange has dropped at least this many messages. Fewer are a test, or a binding that came a moment late.
@@ -89,7 +89,9 @@ impl Loss {
     #[must_use]
     pub fn repair(&self) -> &'static str {
         match self.kind {
-            LossKind::ScheduleRefused => "fix the cause, then run the schedule to make up for it",
+            LossKind::ScheduleRefused => {
+                "fix the cause; if an occurrence is lost, run the schedule to make up for it"
+            }
             LossKind::ScheduleUnroutable => "bind a queue, then run the schedule to make up for it",
             LossKind::Unroutable if self.name == DEFAULT_EXCHANGE => {
                 "declare the queue that the routing key names, or correct the publisher"
@@ -100,8 +102,10 @@ impl Loss {
 }
 
 fn visible(broker: &Broker, rights: Option<&Rights<'_>>) -> Vec<Loss> {
+    let now = broker.groups().wall_time();
     let schedules = broker.root().consensus.with_state(|state| {
-        let failing = state.schedules(None).filter(|schedule| is_failing(schedule));
+        let failing =
+            (state.schedules(None)).filter(|schedule| is_failing(schedule) || is_overdue(schedule, now));
         let may_see = |it: &&Arc<Schedule>| {
             rights.is_none_or(|rights| rights.quietly().schedule(state, Action::Inspect, it).is_ok())
         };
@@ -130,6 +134,21 @@ fn is_failing(schedule: &Schedule) -> bool {
 }
 
 fn of_schedule(schedule: &Schedule) -> Loss {
+    let loss = |kind, messages, problem| Loss {
+        kind,
+        vhost: schedule.name.vhost().to_owned(),
+        name: schedule.name.as_str().to_owned(),
+        messages,
+        problem,
+    };
+    if !is_failing(schedule) {
+        let problem = "is overdue: its queue is full, a node is short of space, or its shard has no leader";
+        return loss(
+            LossKind::ScheduleRefused,
+            schedule.counts.refused,
+            problem.to_owned(),
+        );
+    }
     let refused = schedule
         .last
         .filter(|last| last.result == OccurrenceResult::Refused);
@@ -141,13 +160,8 @@ fn of_schedule(schedule: &Schedule) -> Loss {
             "no binding matched".to_owned(),
         ),
     };
-    Loss {
-        kind,
-        vhost: schedule.name.vhost().to_owned(),
-        name: schedule.name.as_str().to_owned(),
-        messages,
-        problem: format!("has lost its last occurrence ({})", without_secrets(&cause)),
-    }
+    let problem = format!("has lost its last occurrence ({})", without_secrets(&cause));
+    loss(kind, messages, problem)
 }
 
 /// The sums over all groups, without the exchanges that were repaired since.

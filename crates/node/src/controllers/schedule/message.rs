@@ -11,7 +11,7 @@ use super::calendar;
 use crate::common::config::Limits;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
-use crate::common::publication::{Encoder, Publication, Publish};
+use crate::common::publication::{Encoder, Encoding, Publication, Publish};
 
 /// The headers that each occurrence gets: the name of its schedule, and its planned time.
 pub const HEADERS: [&str; 2] = ["x-schedule", "x-scheduled-at"];
@@ -26,7 +26,11 @@ pub(crate) fn encode(
         Target::Queue(queue) => BTreeSet::from([queue.clone()]),
         _ => BTreeSet::new(),
     };
-    let mut encoder = Encoder::new(&routed, limits);
+    let encoding = Encoding {
+        routed,
+        ..Encoding::default()
+    };
+    let mut encoder = Encoder::new(&encoding, limits);
     let publish = encoder.publish(Publish {
         id: None,
         target,
@@ -44,7 +48,7 @@ pub(crate) fn stored(definition: &Definition) -> Result<Publication, BrokerError
         deliver_at: message.deliver_at,
         ttl: message.ttl,
         typed_headers: message.routing_fields.unwrap_or_default().headers,
-        skips_dedup: false,
+        ..Publication::default()
     })
 }
 

@@ -61,11 +61,14 @@ pub(super) fn occurrence_id(groups: &RaftGroups, schedule: &Schedule) -> Request
 }
 
 /// Publishes an occurrence with the requester's permissions, unless the previous message is pending.
+///
+/// If it `can_wait`, it is not proposed to a full queue, because the shard would remember that outcome.
 pub(crate) async fn publish_placed_occurrence(
     requester: &Requester,
     id: Option<RequestId>,
     schedule: &Schedule,
     (publish, content): (Publish, Bytes),
+    can_wait: bool,
 ) -> Result<OccurrenceResult, BrokerError> {
     let command = Command::Publish(publish.clone());
     let shard = requester
@@ -95,7 +98,8 @@ pub(crate) async fn publish_placed_occurrence(
             }
         }
     }
-    if schedule.definition.bytes() > SMALL_BYTES_MAX {
+    let is_large = schedule.definition.bytes() > SMALL_BYTES_MAX;
+    if is_large || can_wait {
         let mut bare = schedule.clone();
         let definition = std::sync::Arc::make_mut(&mut bare.definition);
         (definition.content, definition.skip_if_pending) = (Bytes::new(), false);
@@ -104,10 +108,10 @@ pub(crate) async fn publish_placed_occurrence(
             content.len().try_into().unwrap_or(u32::MAX),
         );
         match requester.query_untaken(shard, id, bare, publish, bytes).await {
-            Ok(Some(result)) => return Ok(result),
+            Ok(Some(result)) if is_large => return Ok(result),
             Err(full @ BrokerError::Rejected(Rejection::QueueFull { .. })) => return Err(full),
             // The shard's leader may run a release without that query.
-            Ok(None) | Err(_) => {}
+            Ok(_) | Err(_) => {}
         }
     }
     let mut answer = requester

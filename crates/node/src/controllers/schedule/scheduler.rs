@@ -8,6 +8,9 @@
 //!
 //! A large message enters the log only if a queue takes it. The leader decides that on its own state, after an entry that
 //! is later than the planned time.
+//!
+//! An occurrence that finds no room, because of a full queue or a watermark, stays due and is tried again until shortly before
+//! the next one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +29,7 @@ use super::calendar::{Calendar, never_occurs};
 use super::message;
 use super::placed::{is_schedule_placed, occurrence_id, publish_placed_occurrence, target_of};
 use crate::access::Rights;
-use crate::common::error::{BrokerError, Class};
+use crate::common::error::{BrokerError, Class, Reason};
 use crate::groups::{Member, RaftGroups};
 use crate::requests::Requester;
 use crate::shard::batcher::Proposal;
@@ -44,7 +47,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// The pause after an occurrence that its shard has not decided on.
 const PLACED_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// The placed schedules that are being advanced. Each future returns its schedule's name.
+/// The pause after an occurrence that has found no room.
+const ROOM_RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The placed schedules that are being advanced, and those that wait for room. Each future returns its schedule's name.
 #[derive(Default)]
 struct InFlight<'a> {
     names: BTreeSet<ScheduleName>,
@@ -151,9 +157,17 @@ impl Scheduler {
                     id: None,
                     command: Command::Publish(publish.clone()),
                 };
-                let admit = |rights: &Rights<'_>| self.root.admit(rights, alarm.as_deref(), &request, None);
+                let admit = |rights: &Rights<'_>| {
+                    self.root.admit(
+                        rights,
+                        alarm.as_deref(),
+                        &request,
+                        std::slice::from_ref(&content),
+                        None,
+                    )
+                };
                 weight += self.root.groups().access().check_as_owner(&schedule, admit)?;
-                if is_large(&schedule) {
+                if is_large(&schedule) || can_wait(&schedule, now) {
                     let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
                     untaken = match shard
                         .consensus
@@ -161,12 +175,20 @@ impl Scheduler {
                     {
                         // The whole advance is refused, and the schedule stays due.
                         Err(Rejection::Moving(_)) => None,
-                        result => result?,
+                        result if is_large(&schedule) => result?,
+                        Err(full @ Rejection::QueueFull { .. }) => return Err(full.into()),
+                        _ => None,
                     };
                 }
                 proposal.contents.extend(untaken.is_none().then_some(content));
                 Ok(publish)
             });
+            if waits_for_room(&schedule, &step, now) {
+                in_flight.names.insert(schedule.name.clone());
+                let pause = tokio::time::sleep(ROOM_RETRY_PAUSE);
+                (in_flight.advances).push(Box::pin(pause.map(move |()| schedule.name.clone())));
+                continue;
+            }
             let change = match (untaken, step.attempt.take_if(|_| untaken.is_some())) {
                 (Some(result), Some(Attempt { planned, missed, .. })) => ScheduleChange::Placed {
                     planned,
@@ -246,6 +268,7 @@ impl Scheduler {
             Some(occurrence_id(self.root.groups(), schedule)),
             schedule,
             (publish, content),
+            can_wait(schedule, now),
         )
         .await
         {
@@ -269,7 +292,11 @@ impl Scheduler {
                     missed,
                     publish: Err(refusal(&error)),
                 });
-                Ok(ScheduleChange::Advance(Advance { attempt, ..step }))
+                let step = Advance { attempt, ..step };
+                match waits_for_room(schedule, &step, now) {
+                    true => Err(error),
+                    false => Ok(ScheduleChange::Advance(step)),
+                }
             }
         }
     }
@@ -282,6 +309,30 @@ impl Scheduler {
             self.root.groups().limits(),
         )
     }
+}
+
+/// Whether there is time for another try before the schedule's next occurrence.
+fn can_wait(schedule: &Schedule, now: Timestamp) -> bool {
+    let (Next::At(due), Ok(calendar)) = (schedule.next, Calendar::new(&schedule.definition.timing, now))
+    else {
+        return false;
+    };
+    let next = calendar.after(calendar.latest(due, now).0);
+    next.is_none_or(|next| Duration::from_millis(next.0.saturating_sub(now.0)) > 2 * ROOM_RETRY_PAUSE)
+}
+
+fn waits_for_room(schedule: &Schedule, step: &Advance, now: Timestamp) -> bool {
+    let Some(Attempt {
+        publish: Err(Refusal::ByLeader { reason, .. }),
+        ..
+    }) = &step.attempt
+    else {
+        return false;
+    };
+    [Reason::QueueFull, Reason::ResourcesLow]
+        .iter()
+        .any(|it| it.name() == reason)
+        && can_wait(schedule, now)
 }
 
 fn refusal(error: &BrokerError) -> Refusal {
