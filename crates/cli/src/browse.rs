@@ -91,6 +91,9 @@ struct PartArgs {
     /// Continue from this position, as printed after the previous page
     #[arg(long, value_name = "POSITION", default_value_t = 0, hide_default_value = true)]
     from: u64,
+    /// The queue that --from belongs to, as printed with it; a later queue with its name is refused
+    #[arg(long, value_name = "ID", default_value_t = 0, hide_default_value = true)]
+    queue_id: u64,
 }
 
 /// The largest page that a node returns, in messages.
@@ -101,6 +104,7 @@ struct Part {
     messages: Vec<MessageDetails>,
     /// The position of the next page, if there is one.
     next: Option<u64>,
+    queue_id: u64,
     read_index: u64,
 }
 
@@ -119,7 +123,11 @@ pub(crate) async fn run(args: BrowseArgs, context: &Context) -> Result<(), Failu
         browse = browse.skip_unavailable();
     }
     if args.by_error {
-        let found = browse.from(args.part.from).dead_letter_groups().await;
+        let found = browse
+            .from(args.part.from)
+            .queue_id(args.part.queue_id)
+            .dead_letter_groups()
+            .await;
         let found = found.map_err(Failure::of_queue(&args.queue))?;
         note_skipped(&found.skipped_shards);
         return dead_letters::show(&found, args.part.limit, context);
@@ -154,6 +162,7 @@ async fn soonest(browse: Browse, limit: u64) -> Result<(Part, u64), quorate_clie
     let mut part = Part {
         messages: Vec::new(),
         next: Some(0),
+        queue_id: 0,
         read_index: 0,
     };
     let mut later = 0;
@@ -162,10 +171,11 @@ async fn soonest(browse: Browse, limit: u64) -> Result<(Part, u64), quorate_clie
             .clone()
             .page_size(PAGE_SIZE_MAX)
             .from(from)
+            .queue_id(part.queue_id)
             .detailed_page()
             .await?;
         later += keep_soonest(&mut part.messages, page.messages, limit) as u64;
-        part.next = page.next;
+        (part.next, part.queue_id) = (page.next, page.queue_id);
         part.read_index = page.read_index;
     }
     Ok((part, later))
@@ -204,6 +214,7 @@ impl PartArgs {
         let mut part = Part {
             messages: Vec::new(),
             next: Some(self.from),
+            queue_id: self.queue_id,
             read_index: 0,
         };
         while let Some(from) = part.next {
@@ -212,10 +223,16 @@ impl PartArgs {
                 break;
             }
             let size = u32::try_from(left).map_or(PAGE_SIZE_MAX, |left| left.min(PAGE_SIZE_MAX));
-            let page = browse.clone().page_size(size).from(from).detailed_page().await?;
+            let page = browse
+                .clone()
+                .page_size(size)
+                .from(from)
+                .queue_id(part.queue_id)
+                .detailed_page()
+                .await?;
             note_skipped(&page.skipped_shards);
             part.messages.extend(page.messages);
-            part.next = page.next;
+            (part.next, part.queue_id) = (page.next, page.queue_id);
             part.read_index = page.read_index;
         }
         Ok(part)
@@ -234,13 +251,17 @@ fn show(part: &Part, queue: &str, context: &Context) -> Result<(), Failure> {
             let mut value = serde_json::json!(json::Message::from(message));
             value["read_index"] = part.read_index.into();
             value["next"] = part.next.into();
+            value["queue_id"] = part.queue_id.to_string().into();
             context.output.line(&value)?;
         }
         return Ok(());
     }
     context.output.text(&part_text(part, now_ms()))?;
     if let Some(next) = part.next {
-        note!("there may be more in queue {queue}: to continue, repeat the command with --from {next}");
+        let id = part.queue_id;
+        note!(
+            "there may be more in queue {queue}: to continue, repeat the command with --from {next} --queue-id {id}"
+        );
     }
     Ok(())
 }
@@ -286,6 +307,7 @@ mod tests {
         let part = Part {
             messages: Vec::new(),
             next: None,
+            queue_id: 0,
             read_index: 42,
         };
         assert_eq!(part_text(&part, 0), "0 messages, as of log index 42\n");

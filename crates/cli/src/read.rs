@@ -10,7 +10,7 @@ use quorate_values::{StreamPlace, stream_place};
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::exit::{Failure, Subject};
+use crate::exit::{Class, Failure, Subject};
 use crate::interrupts::{Interrupts, READER_GRACE};
 use crate::options::{Context, Options};
 use crate::output::Output;
@@ -31,6 +31,9 @@ pub struct ReadArgs {
     /// Where to begin: first, last, next (which implies --follow), an offset, an age such as 1h, or a time
     #[arg(long, value_name = "START", default_value = "first", value_parser = start)]
     from: StreamStart,
+    /// The stream that the offset in --from belongs to, as printed at an interrupt; a later stream with its name is refused
+    #[arg(long, value_name = "ID", conflicts_with = "reader")]
+    stream_id: Option<u64>,
     /// Continue after the last message that was printed and read under this name; --from then applies only to the first start
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     reader: Option<String>,
@@ -75,6 +78,8 @@ struct Printer<'a> {
     unacked: Option<u64>,
     /// Of the last message among the unwritten lines.
     last_offset: Option<u64>,
+    /// How many offsets were gone before they were read.
+    missed: u64,
 }
 
 pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure> {
@@ -88,6 +93,11 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     let mut read = (context.client.read_stream(&args.queue).from(args.from))
         .filter(args.filter)
         .name(name);
+    match (args.stream_id, args.from) {
+        (Some(id), StreamStart::Offset(offset)) => read = read.resume(id, offset),
+        (Some(_), _) => return Err(Failure::Usage("--stream-id needs an offset in --from".to_owned())),
+        (None, _) => {}
+    }
     if let Some(name) = &args.reader {
         read = read.reader(name);
     }
@@ -124,6 +134,7 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
             _ => WRITE_BYTES,
         },
         last_offset: None,
+        missed: 0,
     };
     let (result, is_interrupted) = tokio::select! {
         biased;
@@ -133,6 +144,7 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     };
     // Discarded: a message that is not taken stays unacked, and the next reader gets it.
     let _ = timeout(READER_GRACE, printer.ack_when_taken()).await;
+    let result = result.and_then(|()| printer.check_complete());
     let has_lost_nodes = matches!(
         result,
         Err(Failure::Client {
@@ -151,10 +163,9 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
         return result.and(closed);
     }
     if (is_interrupted || has_lost_nodes) && args.reader.is_none() && !output.is_json() {
-        note!(
-            "quorate: to continue, repeat the command with --from {}",
-            printer.advance_read()
-        );
+        let offset = printer.advance_read();
+        let id = printer.reader.stream_id();
+        note!("quorate: to continue, repeat the command with --from {offset} --stream-id {id}");
     }
     result
 }
@@ -191,6 +202,9 @@ impl Printer<'_> {
                     self.reader.next().await
                 }
             };
+            if let Some(Ok(StreamItem::Missed(offsets))) = &item {
+                self.missed += offsets.end - offsets.start;
+            }
             let line = match item {
                 None => break,
                 Some(Ok(StreamItem::Message(message))) => {
@@ -226,6 +240,20 @@ impl Printer<'_> {
             self.unwritten.extend(line);
         }
         self.write(self.reader.offset()).await
+    }
+
+    /// The stored offset passes a gap, so this run is the only one that can report it.
+    fn check_complete(&self) -> Result<(), Failure> {
+        match self.missed {
+            missed if missed == 0 || !self.is_named => Ok(()),
+            missed => Err(Failure::Partly {
+                class: Class::Refused,
+                message: format!(
+                    "the output lacks {missed} of the offsets of stream {}",
+                    self.queue
+                ),
+            }),
+        }
     }
 
     /// Writes the lines of the messages before `offset`.
