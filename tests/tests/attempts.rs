@@ -13,7 +13,8 @@ use quorate_tests::{faults, program, raw};
 async fn a_message_that_kills_its_worker_dies_and_those_prefetched_with_it_do_not() -> Result<()> {
     let cluster = Cluster::start(1).await?;
     let client = cluster.client().await?;
-    client.declare_queue("jobs").max_deliveries(3).send().await?;
+    let jobs = client.declare_queue("jobs").backoff_initial(Duration::ZERO);
+    jobs.max_deliveries(3).send().await?;
     client.publish("jobs", "poison").await?;
     program::run(&cluster, &["publish", "jobs", "--count", "12"])?.exits(0)?;
 

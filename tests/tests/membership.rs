@@ -210,6 +210,7 @@ async fn everything_is_there_after_a_restart_of_all() -> Result<()> {
     let declare = client
         .declare_queue("jobs")
         .lease(Duration::from_secs(600))
+        .backoff_initial(Duration::ZERO)
         .max_deliveries(7);
     declare.dead_letter_queue("failed").send().await?;
     let ids = client

@@ -101,7 +101,11 @@ async fn what_was_purged_does_not_come_back_and_what_was_held_does() -> Result<(
 /// Declares a queue and puts messages into each state, and as many into the
 /// hands of a consumer.
 async fn fill(client: &Client, queue: &str) -> Result<Filled> {
-    client.declare_queue(queue).send().await?;
+    client
+        .declare_queue(queue)
+        .backoff_initial(Duration::ZERO)
+        .send()
+        .await?;
     publish(client, queue, |body| body).await?;
     for delivery in client.lease(queue).max(EACH as u32).send().await? {
         delivery.dead_letter("to be in the dead set").await?;

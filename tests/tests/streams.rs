@@ -262,7 +262,6 @@ async fn every_way_to_remove_a_history_says_how_many_messages_went() -> Result<(
     for placement in ["root", "spread"] {
         for (line, expected) in [
             ("queue update jobs --keep-acked 0", "with 7 acked messages"),
-            ("queue purge jobs", "with 7 acked messages"),
             ("queue trim jobs --all", "7 messages trimmed"),
             (
                 "policy clear kept",
@@ -300,10 +299,16 @@ async fn a_policy_that_displaces_a_retention_or_a_dead_letter_target_says_so() -
     for expected in [
         "Queue events has a shorter retention, because policy size takes the place of policy week.",
         "queue jobs no longer go to exchange failures, because policy size takes the place of policy dlx.",
-        "Queue jobs is no longer limited to 5/s, because policy size takes the place of policy dlx.",
     ] {
         ensure!(said.contains(expected), "{said}");
     }
+    // The rate limit is a key of Quorate, and stays.
+    let shown = say("queue show jobs")?;
+    let is_source = |line: &str| line.contains("policy dlx") && line.contains("rate_limit");
+    ensure!(
+        !said.contains("5/s") && shown.lines().any(is_source),
+        "{said}{shown}"
+    );
     assert_eq!(
         say("policy set size .* max-length-bytes=2000000 --priority 1")?,
         "policy size replaced\n"

@@ -43,7 +43,10 @@ async fn the_whole_life_of_a_message_is_known_after_it_is_over() -> Result<()> {
     let mut cluster = Cluster::start(3).await?;
     let client = cluster.client().await?;
     client.declare_queue(DEAD_LETTERS).send().await?;
-    let declare = client.declare_queue(QUEUE).max_deliveries(3);
+    let declare = client
+        .declare_queue(QUEUE)
+        .backoff_initial(Duration::ZERO)
+        .max_deliveries(3);
     declare.dead_letter_queue(DEAD_LETTERS).send().await?;
 
     let message = Message::new("order 9").dedup_id("order-9").header("order", "9");

@@ -179,14 +179,28 @@ fn kind_text(kind: PolicyKind) -> &'static str {
     }
 }
 
-/// Such as `policy retries`. None if no policy of that kind applies.
-pub(crate) fn source_text(applied: &AppliedPolicies, source: SettingSource) -> Option<String> {
-    let (kind, name) = match source {
+/// Such as `policy retries`: the policy of that kind that gives `setting`, or else the main one. None if no policy of that kind applies.
+pub(crate) fn source_text(applied: &AppliedPolicies, source: SettingSource, setting: &str) -> Option<String> {
+    let (kind, main) = match source {
         SettingSource::Declared => return Some("declare or update".to_owned()),
         SettingSource::Policy => (PolicyKind::Regular, &applied.policy),
         SettingSource::OperatorPolicy => (PolicyKind::Operator, &applied.operator_policy),
     };
-    Some(format!("{} {}", kind_text(kind), name.as_ref()?))
+    let name = applied.setting_policies.get(setting).or(main.as_ref())?;
+    Some(format!("{} {name}", kind_text(kind)))
+}
+
+/// The main one of these sources, followed by the others that give a setting, each with the settings that it gives.
+fn settings_by_source(applied: &AppliedPolicies, source: SettingSource) -> Vec<(String, Vec<&str>)> {
+    let mut rows = Vec::from_iter(source_text(applied, source, "").map(|main| (main, Vec::new())));
+    for (setting, _) in applied.sources.iter().filter(|(_, of)| **of == source) {
+        let label = source_text(applied, source, setting).unwrap_or_default();
+        match rows.iter_mut().find(|(known, _)| *known == label) {
+            Some((_, settings)) => settings.push(setting.as_str()),
+            None => rows.push((label, vec![setting.as_str()])),
+        }
+    }
+    rows
 }
 
 /// The policies that apply, for a row of a listing.
@@ -194,7 +208,8 @@ pub(crate) fn names(applied: &AppliedPolicies) -> Vec<String> {
     let sources = [SettingSource::Policy, SettingSource::OperatorPolicy];
     sources
         .into_iter()
-        .filter_map(|source| source_text(applied, source))
+        .flat_map(|source| settings_by_source(applied, source))
+        .map(|(label, _)| label)
         .collect()
 }
 
@@ -203,24 +218,19 @@ pub(crate) fn sources_text(applied: &AppliedPolicies) -> String {
     if names(applied).is_empty() {
         return String::new();
     }
-    let settings_of = |source| {
-        let of_source = applied.sources.iter().filter(|(_, of)| **of == source);
-        let names: Vec<_> = of_source.map(|(name, _)| name.as_str()).collect();
-        if names.is_empty() {
-            "none".to_owned()
-        } else {
-            names.join(", ")
-        }
-    };
     let sources = [
         SettingSource::OperatorPolicy,
         SettingSource::Policy,
         SettingSource::Declared,
     ];
-    let labelled = sources.map(|source| (source_text(applied, source), source));
+    let labelled = sources.map(|source| settings_by_source(applied, source));
     let rows = labelled
         .iter()
-        .filter_map(|(label, source)| Some((label.as_deref()?, settings_of(*source))));
+        .flatten()
+        .map(|(label, settings)| match settings.is_empty() {
+            true => (label.as_str(), "none".to_owned()),
+            false => (label.as_str(), settings.join(", ")),
+        });
     format!("\nsettings from\n{}", indented(&pairs(&rows.collect::<Vec<_>>())))
 }
 

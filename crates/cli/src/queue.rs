@@ -97,7 +97,7 @@ enum QueueCommand {
         /// Name of the queue
         queue: String,
     },
-    /// Remove the messages of a queue, except leased ones; a purge of ready messages also empties its history, if you may trim that
+    /// Remove the messages of a queue, except leased ones; its history stays
     #[command(after_help = "Example:\n  quorate queue purge jobs --state delayed,dead")]
     Purge {
         /// Name of the queue
@@ -522,7 +522,7 @@ async fn update(queue: &str, settings: QueueSettings, context: &Context) -> Resu
     let about = json!({ "queue": queue, "overridden": json::overridden(&overridden) });
     let notes = overridden.iter().filter_map(|(setting, source)| {
         let value = value_text(setting.kind, details.settings.get(setting));
-        let source = policy::source_text(&details.policies, *source)?;
+        let source = policy::source_text(&details.policies, *source, setting.name)?;
         Some(format!(
             "{source} overrides --{}: {value} is in force\n",
             setting.flag

@@ -30,7 +30,7 @@ pub struct Policy {
     pub definition: String,
 }
 
-/// The kind of a policy. At most one policy of each kind applies to a queue.
+/// The kind of a policy. RabbitMQ's keys come from one policy of each kind, and each other key from the highest that has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PolicyKind {
     /// A policy.
@@ -54,13 +54,20 @@ pub struct Cleared {
 #[non_exhaustive]
 #[cfg_attr(feature = "json", derive(serde::Serialize, utoipa::ToSchema))]
 pub struct AppliedPolicies {
-    /// The name of the policy.
+    /// The name of the main policy: the one whose RabbitMQ keys apply, or else the highest.
     pub policy: Option<String>,
-    /// The name of the operator policy.
+    /// The name of the main operator policy.
     pub operator_policy: Option<String>,
     /// The sources, keyed by the setting's name. Other settings have their default.
     #[cfg_attr(feature = "json", serde(rename = "setting_sources", serialize_with = "crate::json::sources"), schema(value_type = BTreeMap<String, String>))]
     pub sources: BTreeMap<String, SettingSource>,
+    /// For each setting that comes from another policy than the main one of its kind, that policy's name.
+    #[cfg_attr(
+        feature = "json",
+        serde(skip_serializing_if = "BTreeMap::is_empty"),
+        schema(required = false)
+    )]
+    pub setting_policies: BTreeMap<String, String>,
 }
 
 /// Where the effective value of a setting comes from.
@@ -221,6 +228,7 @@ impl From<v1::AppliedPolicies> for AppliedPolicies {
             policy: given(wire.policy),
             operator_policy: given(wire.operator_policy),
             sources: sources.collect(),
+            setting_policies: wire.setting_policies,
         }
     }
 }

@@ -284,7 +284,7 @@ impl Client {
     }
 
     /// Removes a queue's messages: by default, the ready and delayed ones. Leased messages are never removed.
-    /// A purge of the ready ones also empties the queue's history, if the user may trim that.
+    /// The queue's history stays.
     pub fn purge_queue(&self, name: impl Into<String>) -> PurgeQueue {
         let request = v1::PurgeQueueRequest {
             name: name.into(),

@@ -144,11 +144,11 @@ queue_settings! {
     message_ttl: Duration = message_ttl_ms, Duration, Retention, "message-ttl",
         "Message TTL (0: none)",
         "Time to live of a message that is not leased, 0s = unlimited [new queue: 0s]";
-    /// The delay before the first retry after an expired lease or a nack without a delay. Zero (default)
+    /// The delay before the first retry after an expired lease or a nack without a delay; default 6 s. Zero
     /// retries immediately.
     backoff_initial: Duration = backoff_initial_ms, Duration, Retries, "backoff-initial",
         "First retry delay",
-        "Delay before the first retry of a failed message [new queue: 0s]";
+        "Delay before the first retry of a failed message [new queue: 6s]";
     /// The maximum retry delay; default 60 s. The delay doubles with each attempt.
     backoff_max: Duration = backoff_max_ms, Duration, Retries, "backoff-max",
         "Longest retry delay",

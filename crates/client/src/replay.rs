@@ -40,7 +40,7 @@ pub struct Replayed {
     pub replayed: u64,
     /// Total length of their bodies.
     pub bytes: u64,
-    /// Whether retention has removed messages before the replay reached them.
+    /// Whether retention, a trim or a recovery has removed messages before the replay reached them.
     pub has_missed: bool,
     /// About how many kept messages are still to be examined, matching or not. Unset while that is unknown.
     pub remaining: Option<u64>,

@@ -49,9 +49,7 @@ pub(crate) enum Decision {
 pub(crate) fn settlement(handle: &Handle, token: Token, decision: Decision) -> Settlement {
     let verdict = match decision {
         Decision::Ack => Verdict::Ack,
-        Decision::Discard => Verdict::DeadLetter {
-            reason: String::new(),
-        },
+        Decision::Discard => Verdict::rejection(handle.broker().machine_version(), String::new()),
         Decision::Requeue(how) => {
             (handle.settings_of_lease(token, |settings| how.verdict(settings))).unwrap_or(Verdict::Release)
         }

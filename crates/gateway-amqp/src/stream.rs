@@ -67,6 +67,13 @@ pub(crate) struct Sent {
     named: Option<Unsettled>,
 }
 
+impl Sent {
+    /// Whether this decision lets a stored offset pass the delivery.
+    pub(crate) fn moves_offset(&self, decision: Decision) -> bool {
+        self.named.is_some() && !matches!(decision, Decision::Requeue(_))
+    }
+}
+
 /// Where a consumer with these arguments begins on this channel and what it selects, or why a stream refuses it.
 pub(crate) fn options(channel: &Channel, consume: &basic::Consume) -> Result<ConsumerOptions> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

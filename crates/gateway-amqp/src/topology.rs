@@ -275,19 +275,13 @@ impl Scope {
         ))
     }
 
-    /// As in RabbitMQ, a stream is deleted whatever the conditions, and reports no messages.
+    /// As in RabbitMQ, a stream reports no messages. Unlike there, the conditions hold for it.
     pub(crate) async fn delete_queue(&self, name: QueueName, if_empty: bool, if_unused: bool) -> Result<u32> {
-        // A node that lags must not drop the conditions for a newer queue of that name.
-        if self.is_stream(&name)
-            || self.handle.queue_settings(&name, |_| ()).is_none() && (if_empty || if_unused)
-        {
-            self.handle.catch_up().await?;
-        }
         let is_stream = self.is_stream(&name);
         let delete = Command::DeleteQueueIgnoringLeases {
             name,
-            if_empty: if_empty && !is_stream,
-            if_unused: if_unused && !is_stream,
+            if_empty,
+            if_unused,
         };
         match self.handle.execute(delete).await {
             Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => Ok(0),

@@ -33,6 +33,12 @@ impl Connection {
                 Tx::SelectOk(tx::SelectOk {})
             }
             (Tx::Commit(_), Mode::Transaction(transaction)) => {
+                if (transaction.offsets.iter()).any(|(_, sent, decision)| sent.moves_offset(*decision)) {
+                    return Err(Code::PreconditionFailed.because(
+                        "a stored offset cannot be part of a transaction, so nothing of it was applied; ack the deliveries of \
+                         a named reader on a channel without transactions",
+                    ));
+                }
                 let publishes = std::mem::take(&mut transaction.publishes);
                 // They stay until the commit has succeeded, so that a channel that is closed for it requeues them.
                 let settlements = Vec::from_iter(transaction.settlements.iter().map(|(_, it)| it.clone()));

@@ -13,7 +13,9 @@ use quorate_node::connection::{Availability, Connection as Handle, Pending};
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
 use quorate_node::socket::{Buffered, Socket, Step};
-use quorate_node::types::{ConsumerId, Rejection, Reply, Role, Settings, Settlement, Target, Token, Verdict};
+use quorate_node::types::{
+    ConsumerId, DedupMarks, Rejection, Reply, Role, Settlement, Target, Token, Verdict,
+};
 use quorate_node::wait;
 use quorate_node::{Broker, BrokerError, Reason};
 use tokio::sync::watch;
@@ -202,18 +204,18 @@ impl Connection {
             return Err(handle.blocked_error(why));
         }
         let _copy = socket.reserve_copy(body.len()).await;
+        // Every publish needs an id, so publishers that count from 1 share theirs.
+        let marks = DedupMarks::default().with_body(id.as_ref().map(|_| &*body));
+        let content = Content {
+            body,
+            dedup_id: id.clone().unwrap_or_default(),
+            ..Content::default()
+        };
         let submit = async {
             handle.ensure_queue(&queue).await?;
-            let content = Content {
-                body,
-                dedup_id: id.clone().unwrap_or_default(),
-                // Every publish needs an id, so publishers that count from 1 share theirs. Where an id is a key, another body replaces.
-                dedups_by_body: id.is_some()
-                    && handle.queue_settings(&queue, Settings::replaces) != Some(true),
-                ..Content::default()
-            };
             let messages = vec![Publication {
                 content,
+                marks,
                 ..Publication::default()
             }];
             handle

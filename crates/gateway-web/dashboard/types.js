@@ -25,6 +25,7 @@
  * @property {string | null} policy
  * @property {string | null} operator_policy
  * @property {Record<string, Source>} setting_sources Without the settings that have their default.
+ * @property {Record<string, string>} [setting_policies] Only the settings of another policy than the main one.
  * @property {Record<string, string>} arguments
  * @property {number | null} oldest_ready_published_at_ms
  * @property {number | null} oldest_leased_published_at_ms
@@ -90,6 +91,7 @@
  * @property {string | null} owner
  * @property {boolean} paused
  * @property {number} [waiting_for_shard]
+ * @property {boolean} [overdue]
  * @property {number[]} next_ms
  * @property {string[]} next_local
  * @property {Record<"published" | "skipped" | "unroutable" | "refused" | "missed", number>} counts
@@ -150,6 +152,7 @@
  * @property {string | null} policy
  * @property {string | null} operator_policy
  * @property {Record<string, Source>} setting_sources Without the settings that have their default.
+ * @property {Record<string, string>} [setting_policies] Only the settings of another policy than the main one.
  * @property {Binding[]} bindings
  *
  * @typedef {Record<"id" | "protocol" | "user" | "vhost" | "address" | "name" | "node_name", string>

@@ -51,7 +51,7 @@ mod shard;
 
 pub use broker::Broker;
 pub use clients::{connection, pubsub};
-pub use common::{audit, config, content, error, wait};
+pub use common::{audit, config, content, dedup, error, wait};
 pub use controllers::{issuers, schedule};
 pub use monitoring::metrics;
 pub use net::{listener, memory, panics, socket, tls};
@@ -88,10 +88,10 @@ pub mod types {
     };
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
-        Annotations, Binding, Command, DedupMode, DelayedRetry, DelayedReturns, Destination, ExchangeKind,
-        ExchangeSettings, ExchangeSettingsPatch, Given, HeaderMatch, Literal, Operation, Overflow,
-        PurgeStates, Selector, Settings, SettingsPatch, Settlement, Target, Verdict, annotation_bytes,
-        check_annotations,
+        Annotations, Binding, Command, DEDUP_ORIGIN_HEADER, DedupMarks, DedupMode, DelayedRetry,
+        DelayedReturns, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, Given,
+        HeaderMatch, Literal, Operation, Overflow, PurgeStates, Selector, Settings, SettingsPatch,
+        Settlement, Target, Verdict, annotation_bytes, check_annotations,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
@@ -104,16 +104,18 @@ pub mod types {
     };
     pub use quorate_core::issuer::{Claim, Issuer, IssuerSettings};
     pub use quorate_core::limits::{
-        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, EXTRA_KEYS_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX,
-        PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
-        UNLIMITED_CREDIT,
+        ARGUMENT_BYTES_MAX, BACKOFF_INITIAL_DEFAULT, CREDIT_MAX, DELIVERIES_MAX, EXTRA_KEYS_MAX,
+        LABEL_BYTES_MAX, METADATA_BYTES_MAX, PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX,
+        ROUTING_KEY_BYTES_MAX, SPAN_MAX, UNLIMITED_CREDIT,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;
     pub use quorate_core::placement::{
-        ATTEMPT_SEPARATOR, EndedMove, MoveRequest, PlacedBy, REPLICAS_DEFAULT, Selection, replica_count,
+        EndedMove, MoveRequest, PlacedBy, REPLICAS_DEFAULT, Selection, replica_count,
     };
-    pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
+    pub use quorate_core::policy::{
+        ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source, is_rabbitmq_key,
+    };
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::rate_limit::{Rate, RateLimit};
     pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};

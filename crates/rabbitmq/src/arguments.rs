@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
+use quorate_node::dedup::DEDUPLICATION_HEADER;
 use quorate_node::types::{
     DELIVERIES_MAX, DedupMode, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch,
     HeaderMatch, Millis, Overflow, PlacementName, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings,
@@ -17,8 +18,6 @@ use crate::{declared, exchanges, streams};
 
 /// An argument of a queue or of a consumer.
 pub const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
-/// The header that has a message's key for RabbitMQ's deduplication plugin.
-pub const DEDUPLICATION_HEADER: &str = "x-deduplication-header";
 /// An exchange hashes a property as a header with this prefix and the property's name.
 pub const PROPERTY_PREFIX: &str = "x-hash-property-";
 /// The properties that an exchange can hash.

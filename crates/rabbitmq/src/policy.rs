@@ -2,13 +2,13 @@
 //!
 //! A key is the name of a queue argument without its `x-`, or the name of a setting in the public API.
 
-use std::sync::Arc;
+use std::cmp::Reverse;
 
 use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
 use quorate_node::types::QueueType::{self, Classic, Quorum};
 use quorate_node::types::{
     ApplyTo, ExchangeSettingsPatch, Given, Pattern, Policies, Policy, PolicyId, PolicyKind, SettingsPatch,
-    VhostName, parse_max_age,
+    VhostName, is_rabbitmq_key, parse_max_age,
 };
 use serde_json::{Value, json};
 
@@ -142,12 +142,11 @@ pub fn parameter_value(policy: &Policy, definition: &Arguments) -> Value {
     })
 }
 
-/// The keys of both policies, as RabbitMQ shows them: of a limit the smaller, and else the operator's.
+/// The keys that apply, as RabbitMQ shows them: of a limit the smaller, and else the operator's.
 #[must_use]
 pub fn effective_definition(policies: &Policies) -> Arguments {
-    let of = |policy: &Option<Arc<Policy>>| policy.as_deref().map_or_default(definition);
-    let mut merged = of(&policies.regular);
-    for (key, value) in of(&policies.operator) {
+    let mut merged = keys_in_force(policies, PolicyKind::Regular);
+    for (key, value) in keys_in_force(policies, PolicyKind::Operator) {
         let age = |value: &Value| Some(parse_max_age(value.as_str()?)?.0);
         let limit = |value: &Value| value.as_u64().or_else(|| age(value)).unwrap_or(u64::MAX);
         if class(&key) != Some(Limit)
@@ -159,6 +158,17 @@ pub fn effective_definition(policies: &Policies) -> Arguments {
         }
     }
     merged
+}
+
+/// RabbitMQ's keys of the main policy of a kind, and each other key of the highest policy that has it.
+fn keys_in_force(policies: &Policies, kind: PolicyKind) -> Arguments {
+    let mut of_kind = Vec::from_iter(policies.iter().filter(|policy| policy.id.kind == kind));
+    of_kind.sort_by_key(|policy| Reverse(policy.rank()));
+    let keys = of_kind.into_iter().flat_map(|policy| {
+        let is_main = policies.main(kind).is_some_and(|main| main.id == policy.id);
+        (definition(policy).into_iter()).filter(move |(key, _)| is_main || !is_rabbitmq_key(key))
+    });
+    keys.collect()
 }
 
 /// Its keys.
@@ -251,6 +261,8 @@ pub(crate) fn given<'a>(vhost: &'a VhostName, value: &Value) -> Given<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use quorate_node::types::{Millis, Overflow, PolicyName};
 
     use super::*;
@@ -293,6 +305,7 @@ mod tests {
         let policies = Policies {
             regular: of(PolicyKind::Regular, r#"{"max-age": "90m"}"#),
             operator: of(PolicyKind::Operator, r#"{"max-age": "2h"}"#),
+            further: Vec::new(),
         };
         assert_eq!(effective_definition(&policies)["max-age"], "90m");
     }
@@ -320,5 +333,10 @@ mod tests {
             let Invalid(problem) = policy(PolicyKind::Operator, definition).unwrap_err();
             assert!(problem.contains(expected), "{problem}");
         }
+    }
+
+    #[test]
+    fn the_state_machine_knows_each_key_of_rabbitmq() {
+        assert!(KEYS.iter().all(|(key, ..)| is_rabbitmq_key(key)));
     }
 }

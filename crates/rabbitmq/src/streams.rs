@@ -161,13 +161,19 @@ fn reader(table: &FieldTable, tag: &str) -> Result<Option<String>> {
         text(value).to_ascii_lowercase().parse().ok()
     })?;
     match (name, tracks) {
-        (None, Some(true)) if tag.is_empty() => Err(invalid(
+        (None, Some(true)) if tag.is_empty() || is_generated_by_pika(tag) => Err(invalid(
             TRACKING,
-            "the consumer tag names the stored offset, so give one, or use x-stream-reader",
+            "the consumer tag names the stored offset, so give a fixed one, or use x-stream-reader",
         )),
         (None, Some(true)) => Ok(Some(tag.to_owned())),
         (name, _) => Ok(name.map(str::to_owned)),
     }
+}
+
+/// Such a tag is a new name at each start, so its reader would skip what was published meanwhile.
+fn is_generated_by_pika(tag: &str) -> bool {
+    let parts = tag.strip_prefix("ctag").and_then(|rest| rest.split_once('.'));
+    parts.is_some_and(|(channel, random)| channel.parse::<u16>().is_ok() && random.len() == 32)
 }
 
 fn start(value: &AMQPValue, now: Timestamp) -> Option<Start> {

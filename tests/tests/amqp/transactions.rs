@@ -123,7 +123,7 @@ async fn a_transaction_beyond_the_limits_of_a_publish_commits() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stale_ack_in_one_partition_keeps_the_others_from_committing() -> Result<()> {
+async fn acks_in_several_partitions_are_refused_as_a_whole() -> Result<()> {
     let cluster = Cluster::start(3).await?;
     let client = place(&cluster, "jobs", 2).await?;
     let mut held = Vec::new();
@@ -146,10 +146,10 @@ async fn a_stale_ack_in_one_partition_keeps_the_others_from_committing() -> Resu
                 .await
         }
     };
-    client.release([held[7].token()]).await?;
     let refusal = ack_all(&held).await.err().context("it has committed")?;
-    ensure!(refusal.reason() == Some(Reason::TransactionRefused), "{refusal}");
-    ensure!(refusal.to_string().contains("settlement 7"), "{refusal}");
-    ack_all(&held[..7]).await?;
+    ensure!(refusal.reason() == Some(Reason::CrossPlacement), "{refusal}");
+    for one in held.chunks(1) {
+        ack_all(one).await?;
+    }
     Ok(())
 }

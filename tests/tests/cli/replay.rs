@@ -142,7 +142,9 @@ async fn acked_messages_are_browsed_traced_and_replayed_once() -> Result<()> {
     .exits(REFUSED)?;
     let late = late.json()?.pop().context("it has printed nothing")?;
     ensure!(late["has_missed"] == true && late["replayed"] == 0, "{late}");
-    ensure!(shown(&cluster, "queue purge spread")?.contains("history"));
+    one(&cluster, "queue purge spread")?;
+    ensure!(!many(&cluster, "browse spread --state acked")?.is_empty());
+    one(&cluster, "queue trim spread --all")?;
     ensure!(many(&cluster, "browse spread --state acked")?.is_empty());
 
     let replace = "policy set history ^spread max-length=5";

@@ -276,14 +276,13 @@ async fn a_length_limit_is_that_of_the_whole_queue(cluster: &Cluster, client: &C
         .release(held.iter().map(quorate_client::Delivery::token))
         .await?;
 
-    let mut acks = client.transaction();
-    let mut leased = 0;
-    while leased < 10 {
+    let mut acked = 0;
+    while acked < 10 {
         for delivery in client.lease("ring").max(10).send().await? {
-            (acks, leased) = (acks.ack(delivery.token()), leased + 1);
+            delivery.ack().await?;
+            acked += 1;
         }
     }
-    acks.commit().await?;
     ensure!(client.describe_queue("ring").await?.counts.acked == 10);
     client.delete_queue("ring").send().await?;
     Ok(())

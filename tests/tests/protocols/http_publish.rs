@@ -229,7 +229,11 @@ async fn a_json_body_and_numbers_are_published_as_they_are_written() -> Result<(
         (&delivery["body"], &delivery["group"]),
         (&json!(body), &json!("7"))
     );
-    assert_eq!(delivery["headers"], json!({ "n": "1.50", "b": "true", "s": "é" }));
+    let origin = &delivery["headers"]["x-dedup-origin"];
+    assert_eq!(
+        delivery["headers"],
+        json!({ "n": "1.50", "b": "true", "s": "é", "x-dedup-origin": origin })
+    );
 
     let mut socket = nodes.websocket(0).await?;
     let again = json!({ "op": "publish", "queue": "a", "body": "", "dedup_id": "8" });
@@ -299,6 +303,23 @@ async fn a_delivery_time_in_seconds_is_refused() -> Result<()> {
             "{problem}"
         );
     }
+    assert_eq!(lease(&nodes, "a").await?, Value::Null);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_workers_retry_does_not_replace_a_newer_message() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    call(&nodes, "PUT /api/v1/queues/a", json!({ "dedup_mode": "replace" })).await?;
+    let publish = async |body: &str, headers: &Value| {
+        let message = json!({ "queue": "a", "body": body, "dedup_id": "article", "headers": headers });
+        call(&nodes, "POST /api/v1/publish", message).await
+    };
+    publish("old", &json!({})).await?;
+    let failed = lease(&nodes, "a").await?;
+    publish("new", &json!({})).await?;
+    publish("old", &failed["headers"]).await?;
+    assert_eq!(lease(&nodes, "a").await?["body"], "new");
     assert_eq!(lease(&nodes, "a").await?, Value::Null);
     Ok(())
 }

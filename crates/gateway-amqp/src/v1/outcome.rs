@@ -167,10 +167,9 @@ impl Connection {
             .deliver_at
             .map(|at| Millis(at.0.saturating_sub(self.handle.broker().wall_time().0)));
         let verdict = match (outcome.decision, delay.filter(|delay| *delay > Millis(0))) {
-            (Decision::Discard, _) => Verdict::DeadLetter {
-                reason: outcome.reason.clone(),
+            (Decision::Discard, _) => {
+                Verdict::rejection(self.handle.broker().machine_version(), outcome.reason.clone()).shortened()
             }
-            .shortened(),
             (Decision::Requeue(_), Some(delay)) => Verdict::Nack {
                 delay: Some(delay.min(SPAN_MAX)),
                 reason: String::new(),

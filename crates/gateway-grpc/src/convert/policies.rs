@@ -1,5 +1,6 @@
 //! Converts policies, and the sources of effective settings.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_node::BrokerError;
@@ -62,19 +63,27 @@ pub(super) fn applied(
             .as_ref()
             .map_or_else(String::new, |policy| policy.id.name.to_string())
     };
+    let mut setting_policies = BTreeMap::new();
     let sources = sources.into_iter().filter_map(|(setting, source)| {
-        let source = match source {
+        let (source, kind) = match source {
+            _ if !QUEUE_SETTINGS.contains(&setting) && !OTHER_SETTINGS.contains(&setting) => return None,
             Source::Default => return None,
-            Source::Declared => v1::SettingSource::Declared,
-            Source::Policy => v1::SettingSource::Policy,
-            Source::OperatorPolicy => v1::SettingSource::OperatorPolicy,
+            Source::Declared => (v1::SettingSource::Declared, None),
+            Source::Policy => (v1::SettingSource::Policy, Some(PolicyKind::Regular)),
+            Source::OperatorPolicy => (v1::SettingSource::OperatorPolicy, Some(PolicyKind::Operator)),
         };
-        let is_public = QUEUE_SETTINGS.contains(&setting) || OTHER_SETTINGS.contains(&setting);
-        is_public.then(|| (setting.to_owned(), source.into()))
+        if let Some(kind) = kind
+            && let Some(giving) = policies.giving(kind, setting)
+            && Some(giving) != policies.main(kind)
+        {
+            setting_policies.insert(setting.to_owned(), giving.id.name.to_string());
+        }
+        Some((setting.to_owned(), source.into()))
     });
     v1::AppliedPolicies {
         policy: name(&policies.regular),
         operator_policy: name(&policies.operator),
         sources: sources.collect(),
+        setting_policies,
     }
 }

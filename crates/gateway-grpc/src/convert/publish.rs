@@ -3,7 +3,7 @@
 use quorate_node::BrokerError;
 use quorate_node::broker::{Position, Publication, Publish, Published, exchange_target};
 use quorate_node::content::Content;
-use quorate_node::types::{Duplicate, Millis, Target, Timestamp, VhostName, WallOffset};
+use quorate_node::types::{DedupMarks, Duplicate, Millis, Target, Timestamp, VhostName, WallOffset};
 use quorate_proto::v1;
 use quorate_rabbitmq::message::imported;
 
@@ -63,12 +63,12 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
     Ok(Publication {
         typed_headers: Default::default(),
         skips_dedup: false,
+        marks: DedupMarks::default(),
         content: Content {
             extra_keys: Vec::new(),
             amqp_properties: bytes::Bytes::new(),
             is_from_pubsub: false,
             is_scheduled: false,
-            dedups_by_body: false,
             lease_details: None,
             headers: message.headers,
             body: message.body,

@@ -37,11 +37,14 @@ macro_rules! settings {
         }
 
         pub(crate) fn settings(settings: &Settings) -> v1::QueueSettings {
-            v1::QueueSettings {
+            let mut shown = v1::QueueSettings {
                 $($wire: settings.$core.wire(),)*
                 placement: settings.placement.as_ref().map(ToString::to_string),
                 r#type: Some(settings.type_of_queue().name().to_owned()),
-            }
+            };
+            // This API has only `max_length` and `max_bytes` as limits.
+            shown.overflow = settings.length_overflow().wire();
+            shown
         }
     };
 }

@@ -48,10 +48,12 @@ export async function policiesView(view) {
 /**
  * @param {Subject} subject
  * @param {import("../types.js").Source} source
+ * @param {string} setting
  * @returns {string}
  */
-export function sourceText(subject, source) {
-  return source === "declared" ? source : `${kindText(source === "operator_policy")} ${subject[source]}`;
+export function sourceText(subject, source, setting) {
+  if (source === "declared") return source;
+  return `${kindText(source === "operator_policy")} ${subject.setting_policies?.[setting] ?? subject[source]}`;
 }
 
 /**
@@ -63,7 +65,7 @@ export function sourceText(subject, source) {
 export function withSource(subject, setting, value) {
   const source = subject.setting_sources[setting];
   if (!source) return value;
-  return h("span", {}, value, " ", badge(sourceText(subject, source), source === "declared" ? "" : "info"));
+  return h("span", {}, value, " ", badge(sourceText(subject, source, setting), source === "declared" ? "" : "info"));
 }
 
 /**

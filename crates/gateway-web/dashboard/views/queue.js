@@ -122,7 +122,7 @@ async function summaryTab(view, queue) {
     const source = queue.setting_sources[setting ?? ""] ?? "declared";
     return source === "declared"
       ? button("Change the limit", () => editSettings(view, queue, setting))
-      : link(view, `Change the limit in ${sourceText(queue, source)}`, ["policies"]);
+      : link(view, `Change the limit in ${sourceText(queue, source, setting ?? "")}`, ["policies"]);
   };
   const sizeLimit = nearestSizeLimit(queue);
   /** @type {Record<string, Child>} In place of the links to this page. */
@@ -214,9 +214,7 @@ function purge(view, { name, counts, partial, settings }) {
     [`Dead: ${messages(counts.dead, partial)}`, ["dead"]],
     [`All of these: ${messages(counts.ready + counts.delayed + counts.dead, partial)}`, ["ready", "delayed", "dead"]],
   ]);
-  const history = settings.keep_acked_ms
-    ? " A purge of the ready messages also drops the history of acked ones, if you may configure the queue."
-    : "";
+  const history = settings.keep_acked_ms ? " So does the history." : "";
   ask(view, {
     title: `Purge ${name}?`,
     text: `This cannot be undone. Messages that arrive before you confirm are deleted too. Leased messages stay.${history}`,

@@ -177,7 +177,8 @@ export function editSettings(view, queue, focus) {
       /** @type {{ overridden: Record<string, import("../types.js").Source> } & import("../actions.js").Changed} */
       const { overridden, ...done } = await request(view, "PATCH", ["queues", queue.name], {}, patch);
       const notes = settings.map(
-        ({ name, label }) => name in overridden && ` The ${sourceText(queue, overridden[name])} overrides "${label}".`,
+        ({ name, label }) =>
+          name in overridden && ` The ${sourceText(queue, overridden[name], name)} overrides "${label}".`,
       );
       return ["The settings are saved.", ...notes, sideEffects(done)];
     },
@@ -192,7 +193,7 @@ export function editSettings(view, queue, focus) {
 function fieldOf(setting, queue) {
   const { name, label, help, ifEmpty, options, type } = setting;
   const source = queue.setting_sources[name] ?? "declared";
-  const inForce = `${sourceText(queue, source)} sets ${textOf(setting, queue.settings) || ifEmpty}`;
+  const inForce = `${sourceText(queue, source, name)} sets ${textOf(setting, queue.settings) || ifEmpty}`;
   const value = textOf(setting, queue.declared_settings);
   return { name, label, help: source === "declared" ? help : inForce, hint: ifEmpty, options, type, value };
 }

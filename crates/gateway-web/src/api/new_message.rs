@@ -105,7 +105,7 @@ impl Publish {
         self
     }
 
-    /// `key` is the dedup id of a message that has none. In a batch, the message's place is appended.
+    /// `key` is the dedup id of a message that has none, and tells a repeat of one that has. In a batch, the message's place is appended.
     pub(super) fn resolve(self, messenger: &Messenger, key: Option<&str>) -> Result<broker::Publish> {
         let target = match (&self.queue, &self.exchange) {
             (Some(queue), None) => Target::Queue(messenger.queue(queue)?),
@@ -114,9 +114,8 @@ impl Publish {
         };
         let is_batch = self.messages.is_some();
         let convert = |(place, mut message): (usize, NewMessage)| {
-            let key = key.filter(|_| message.dedup_id.is_none());
             // Before it is copied for each message.
-            if key.is_some_and(|key| key.len() > LABEL_BYTES_MAX) {
+            if message.dedup_id.is_none() && key.is_some_and(|key| key.len() > LABEL_BYTES_MAX) {
                 return Err(Problem::invalid(format_args!(
                     "Idempotency-Key: a dedup id has at most {LABEL_BYTES_MAX} bytes"
                 )));
@@ -128,10 +127,12 @@ impl Publish {
                     key.to_owned()
                 }
             });
+            let request = key.clone();
             message.dedup_id = message.dedup_id.or(key);
             message
                 .take_body()
                 .and_then(|body| message.into_publication(&messenger.broker, body))
+                .map(|publication| of_request(publication, request.as_deref()))
                 .map_err(|problem| {
                     if is_batch {
                         problem.within("messages", place)
@@ -152,6 +153,12 @@ impl Publish {
             messages,
         })
     }
+}
+
+/// Marks a message that has a dedup id beside the request's key. Where that id is a key, a repeat must not replace a newer message.
+pub(super) fn of_request(mut message: Publication, key: Option<&str>) -> Publication {
+    message.marks = (message.marks).with_request(key.filter(|key| *key != message.content.dedup_id));
+    message
 }
 
 pub(super) fn no_single_target() -> Problem {

@@ -12,7 +12,7 @@ use quorate_rabbitmq::message::set_content_type;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::new_message::{NewMessage, Publish};
+use super::new_message::{NewMessage, Publish, of_request};
 use super::{Answer, Routes, position, routes};
 use crate::caller::Messenger;
 use crate::input::{Input, Query, Raw, header_pairs};
@@ -32,6 +32,8 @@ struct Options {
     /// 0 to 9.
     priority: Option<u32>,
     group: Option<String>,
+    /// The dedup id, if it is not the `Idempotency-Key`.
+    dedup_id: Option<String>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -73,7 +75,7 @@ pub(super) fn routes() -> Routes {
 #[utoipa::path(
     post,
     path = "/topics/{name}",
-    params(Options, ("Idempotency-Key" = Option<String>, Header, description = "The dedup id.")),
+    params(Options, ("Idempotency-Key" = Option<String>, Header, description = "Makes the request safe to repeat. It is the dedup id, unless `dedup_id` is given.")),
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 201, description = "Confirmed.", body = Confirm))
 )]
@@ -88,6 +90,7 @@ async fn to_topic(
     let name = name
         .map_err(|_| Problem::invalid("a name is UTF-8"))?
         .into_owned();
+    let key = idempotency_key(&headers)?;
     let mut message = NewMessage {
         headers: header_pairs(&options.header)?,
         delay_ms: options.delay_ms,
@@ -95,12 +98,12 @@ async fn to_topic(
         ttl_ms: options.ttl_ms,
         priority: options.priority,
         group: options.group,
-        dedup_id: idempotency_key(&headers)?,
+        dedup_id: options.dedup_id.or_else(|| key.clone()),
         ..NewMessage::default()
     };
     TraceContext::of(&headers).add_to(&mut message.headers, None);
     let (broker, queue) = (&messenger.broker, messenger.queue(&name)?);
-    let mut message = message.into_publication(broker, body)?;
+    let mut message = of_request(message.into_publication(broker, body)?, key.as_deref());
     keep_content_type(&headers, &mut message.content)?;
     let publish = broker::Publish {
         id: None,
@@ -124,7 +127,7 @@ async fn to_topic(
 #[utoipa::path(
     post,
     path = "/api/v1/publish",
-    params(("Idempotency-Key" = Option<String>, Header, description = "For messages without a `dedup_id`.")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "Makes the request safe to repeat. It is the dedup id of messages that have none.")),
     request_body = Publish,
     responses((status = 201, description = "Confirmed.", body = Confirm))
 )]
@@ -144,7 +147,7 @@ async fn publish(
 #[utoipa::path(
     post,
     path = "/api/v1/transact",
-    params(("Idempotency-Key" = Option<String>, Header, description = "For messages without a `dedup_id`.")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "Makes the request safe to repeat. It is the dedup id of messages that have none.")),
     request_body = Transaction
 )]
 async fn transact(

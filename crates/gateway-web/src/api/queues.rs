@@ -219,7 +219,7 @@ async fn resume_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answ
     }))
 }
 
-/// Remove the messages of a queue, except leased ones. A purge of the ready ones also drops its history, if the user may trim that.
+/// Remove the messages of a queue, except leased ones. Its history stays.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/purge", request_body = Purge)]
 async fn purge_queue(
     Caller(client): Caller,

@@ -139,9 +139,7 @@ pub(super) async fn get(call: &Call) -> Answer {
             "ack_requeue_false" => Verdict::Ack,
             "ack_requeue_true" => Requeue::Recover.verdict(&queue.settings),
             "reject_requeue_true" => Requeue::Reject.verdict(&queue.settings),
-            "reject_requeue_false" => Verdict::DeadLetter {
-                reason: String::new(),
-            },
+            "reject_requeue_false" => Verdict::rejection(call.broker.machine_version(), String::new()),
             _ => {
                 return Err(Problem::invalid(
                     "ackmode must be ack_requeue_true, ack_requeue_false, reject_requeue_true or reject_requeue_false",

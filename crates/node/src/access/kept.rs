@@ -5,7 +5,9 @@
 use quorate_core::access::Role;
 use quorate_core::command::{Command, Settings};
 use quorate_core::ids::QueueName;
+use quorate_core::outcome::Rejection;
 use quorate_core::policy::{Policy, PolicyId};
+use quorate_core::{MachineVersion, StateMachine};
 
 use super::rights::{Action, Checked, Rights};
 use crate::common::error::BrokerError;
@@ -16,22 +18,18 @@ impl Rights<'_> {
         self.check(Action::Configure, queue)
     }
 
-    /// Whether the queue has a history that the caller may not trim. Locks the state.
-    pub(crate) fn must_keep_history(&self, queue: &QueueName) -> bool {
-        self.quietly().trim(queue).is_err()
-            && self.look(|state| state.settings(queue).is_some_and(Settings::keeps_history))
-    }
-
     /// Refuses a command that would remove messages which the caller may not trim. Locks the state.
     pub(super) fn kept_messages(&self, command: &Command) -> Checked {
+        if let Command::PurgeQueue { name, states } = command
+            && states.ready
+        {
+            return self.look(|state| check_purge_keeps_history(state, name));
+        }
         // A stored administrator could give itself the permission.
         if self.scopes().is_none() && self.has_role(Role::Admin) {
             return Ok(());
         }
         let queue = match command {
-            Command::PurgeQueue { name, states } if states.ready && self.must_keep_history(name) => {
-                Some(name.clone())
-            }
             Command::SetPolicy(policy) => self.shortened_by(&policy.id, Some(policy)),
             Command::ClearPolicy(id) => self.shortened_by(id, None),
             Command::DeleteVhost { name, .. } => self.look(|state| {
@@ -54,4 +52,19 @@ impl Rights<'_> {
                 .cloned()
         })
     }
+}
+
+/// Under machine version 6, a purge of the ready messages would also empty the history.
+fn check_purge_keeps_history(state: &StateMachine, queue: &QueueName) -> Checked {
+    if state.machine_version() >= MachineVersion::V7
+        || !state.settings(queue).is_some_and(Settings::keeps_history)
+    {
+        return Ok(());
+    }
+    let problem = "has a history, which a purge would erase; purge it once all nodes have been upgraded";
+    Err(Rejection::WrongQueueType {
+        queue: queue.clone(),
+        problem: problem.to_owned(),
+    }
+    .into())
 }

@@ -54,13 +54,13 @@ impl Broker {
         publish: Publish,
     ) -> BoxFuture<'static, Answered<Reply>> {
         Box::pin(async move {
-            let (id, routed) = (publish.id, self.queues_that_route(std::slice::from_ref(&publish)));
+            let (id, encoding) = (publish.id, self.encoding_of(std::slice::from_ref(&publish)));
             let body_bytes = publish
                 .messages
                 .iter()
                 .map(|message| message.content.body.len() as u64)
                 .sum();
-            let mut encoder = Encoder::new(&routed, self.limits());
+            let mut encoder = Encoder::new(&encoding, self.limits());
             let (command, contents) = (Command::Publish(encoder.publish(publish)?), encoder.contents);
             self.requester.rights_on_leader()?.command(&command)?;
             let content_bytes = contents.iter().map(|content| content.len() as u64).sum();

@@ -215,9 +215,10 @@ impl Broker {
                 }
                 read => read,
             };
-            Ok(read?.map(|content| Content {
-                body: charge.attached_to(content.body),
-                ..content
+            Ok(read?.map(|mut content| {
+                content.add_origin(leased);
+                content.body = charge.attached_to(content.body);
+                content
             }))
         })
     }

@@ -100,7 +100,7 @@ impl Broker {
 }
 
 /// The messages that the delete of a queue or a vhost would remove from shards and histories, which the root's reply leaves out.
-/// Authorizes it before it reads any. Refuses a delete with `if_empty` of a queue whose history has messages.
+/// Authorizes it before it reads any. Refuses a delete with `if_empty` if a history has messages.
 async fn count_placed_and_acked(
     requester: &Requester,
     summaries: &Summaries,
@@ -108,6 +108,8 @@ async fn count_placed_and_acked(
 ) -> Result<(u64, Option<Partial>), BrokerError> {
     // AMQP's count leaves out leased messages, as in RabbitMQ.
     let is_amqp = matches!(delete, Command::DeleteQueueIgnoringLeases { .. });
+    let if_empty =
+        DeleteIfEmpty::of(delete).is_some() || matches!(delete, Command::DeleteVhost { if_empty: true, .. });
     let mut queues = requester.groups().look_at_root(|state| {
         let names = match (delete, delete.subject()) {
             (Command::DeleteVhost { name, .. }, _) => state.queue_names_in(name, None).collect(),
@@ -129,14 +131,14 @@ async fn count_placed_and_acked(
         if settings.placement.is_some() {
             count += stored(counts) - u64::from(is_amqp) * (counts.leased + counts.dead_letter_backlog);
         }
-        if settings.keeps_history() && partial.is_none() {
+        if settings.keeps_history() && (if_empty || partial.is_none()) {
             match summaries.history_size(queue).await {
-                Ok((count @ 1.., _)) if DeleteIfEmpty::of(delete).is_some() => {
+                Ok((count @ 1.., _)) if if_empty => {
                     let queue = queue.name.clone();
                     return Err(Rejection::QueueNotEmpty { queue, count }.into());
                 }
                 Ok((acked, _)) => count += acked,
-                Err(error) if DeleteIfEmpty::of(delete).is_some() => return Err(error),
+                Err(error) if if_empty => return Err(error),
                 Err(_) => partial = Some(Partial::Incomplete),
             }
         }

@@ -1,16 +1,15 @@
 //! Publishes, to a queue or through an exchange.
 
-use std::collections::BTreeSet;
-
+use quorate_core::MachineVersion;
 use quorate_core::command::{Command, Target};
-use quorate_core::ids::{QueueName, ShardId};
+use quorate_core::ids::ShardId;
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::{Broker, imports};
 use crate::access::Action;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::{Answered, Position};
-use crate::common::publication::{Encoder, Publication, Publish, Published};
+use crate::common::publication::{Encoder, Encoding, Publication, Publish, Published};
 use crate::groups::{Pending, Publisher, RaftGroups, Sender};
 use crate::shard::batcher::{Committed, Proposal, Sequence, Submitted};
 
@@ -21,8 +20,8 @@ impl Broker {
             return published(self.clone().publish_within_limit(queue, publish).await?);
         }
         let id = publish.id;
-        let routed = self.queues_that_route(std::slice::from_ref(&publish));
-        let mut encoder = Encoder::new(&routed, self.limits());
+        let encoding = self.encoding_of(std::slice::from_ref(&publish));
+        let mut encoder = Encoder::new(&encoding, self.limits());
         let command = Command::Publish(encoder.publish(publish)?);
         published(self.propose_with_contents(id, command, encoder.contents).await?)
     }
@@ -65,7 +64,7 @@ impl Broker {
         publisher.wait_for_others(self.groups(), ShardId::ROOT).await;
         let alarm = self.requester.member().alarm().await?;
         let rights = self.requester.rights_on_leader()?;
-        let routed = self.queues_that_route(publishes.as_slice());
+        let encoding = self.encoding_of(publishes.as_slice());
         let mut requests = Vec::with_capacity(publishes.len());
         let mut contents = Vec::with_capacity(publishes.len());
         let mut refused = Vec::with_capacity(publishes.len());
@@ -75,13 +74,16 @@ impl Broker {
             && refused.len() < count
             && let Some(publish) = publishes.next()
         {
-            let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
+            let (id, mut encoder) = (publish.id, Encoder::new(&encoding, self.limits()));
             let admitted = encoder.publish(publish).and_then(|publish| {
                 let request = self.requester.request(id, Command::Publish(publish));
-                let admitted = self
-                    .requester
-                    .member()
-                    .admit(&rights, alarm.as_deref(), &request, None);
+                let admitted = self.requester.member().admit(
+                    &rights,
+                    alarm.as_deref(),
+                    &request,
+                    &encoder.contents,
+                    None,
+                );
                 if let Err(BrokerError::Invalid { .. }) = admitted {
                     work_refused = self.limits().entry_bytes;
                 }
@@ -131,13 +133,13 @@ impl Broker {
         publisher: &Publisher,
     ) -> Result<Vec<Result<Pending, BrokerError>>, BrokerError> {
         self.requester.member().check_serving()?;
-        let (routed, mut pending) = (self.queues_that_route(publishes.as_slice()), Vec::new());
+        let (encoding, mut pending) = (self.encoding_of(publishes.as_slice()), Vec::new());
         while let Some(publish) = publishes
             .as_slice()
             .first()
             .filter(|it| goes_to_shard(self.groups(), it))
         {
-            let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
+            let (id, mut encoder) = (publish.id, Encoder::new(&encoding, self.limits()));
             let command = encoder.publish(publish.clone());
             let found = async {
                 let command = Command::Publish(command?);
@@ -168,18 +170,23 @@ impl Broker {
         Ok(pending)
     }
 
-    /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only
-    /// if a message has headers.
-    pub(crate) fn queues_that_route(&self, publishes: &[Publish]) -> BTreeSet<QueueName> {
+    /// Finds the target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only
+    /// if a message has headers or a dedup id.
+    pub(crate) fn encoding_of(&self, publishes: &[Publish]) -> Encoding {
         let with_headers = publishes.iter().filter_map(|publish| match &publish.target {
             Target::Queue(name) if publish.messages.iter().any(Publication::has_headers) => Some(name),
             _ => None,
         });
-        let mut queues: BTreeSet<QueueName> = with_headers.cloned().collect();
-        if !queues.is_empty() {
+        let mut encoding = Encoding {
+            routed: with_headers.cloned().collect(),
+            ignores_marks: false,
+        };
+        let mut messages = publishes.iter().flat_map(|publish| &publish.messages);
+        if !encoding.routed.is_empty() || messages.any(|message| !message.content.dedup_id.is_empty()) {
             self.root().consensus.with_state(|state| {
+                encoding.ignores_marks = state.machine_version() < MachineVersion::V7;
                 let keeps_headers = state.routes_by_header("");
-                queues.retain(|name| {
+                encoding.routed.retain(|name| {
                     let settings = state.settings(name);
                     // A follower may not have applied its declare yet.
                     settings.is_none_or(|settings| {
@@ -189,7 +196,7 @@ impl Broker {
                 });
             });
         }
-        queues
+        encoding
     }
 }
 

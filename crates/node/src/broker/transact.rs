@@ -38,8 +38,8 @@ impl Broker {
         if !settlements.is_empty() {
             check_count("settlements", settlements.len())?;
         }
-        let routed = self.queues_that_route(&publishes);
-        let mut encoder = Encoder::new(&routed, self.limits());
+        let encoding = self.encoding_of(&publishes);
+        let mut encoder = Encoder::new(&encoding, self.limits());
         let publishes = publishes
             .into_iter()
             .map(|publish| encoder.publish(publish))

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_core::MachineVersion;
 use quorate_core::ids::UserName;
+use quorate_core::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use quorate_raft::{Clock, LogEngine, Recovery, Transport};
 
 use crate::common::audit::Audit;
@@ -188,6 +189,16 @@ impl Limits {
     /// copies them several times.
     pub(crate) fn transaction_bytes(&self) -> usize {
         (self.connection_bytes / 3).clamp(COMMAND_BYTES_MAX, PROPOSAL_BYTES_MAX)
+    }
+
+    /// Maximum messages in the transaction of a connection. Every node plans and applies them in one entry, at about 4 KiB each.
+    pub(crate) fn transaction_messages(&self) -> usize {
+        (self.connection_bytes / 4_096).clamp(MESSAGES_PER_REQUEST_MAX, TRANSACTION_MESSAGES_MAX)
+    }
+
+    /// Maximum settlements in that transaction, at about 1 KiB each.
+    pub(crate) fn transaction_settlements(&self) -> usize {
+        (self.connection_bytes / 1_024).clamp(MESSAGES_PER_REQUEST_MAX, TRANSACTION_SETTLEMENTS_MAX)
     }
 
     /// Adapts the limits to a memory watermark and a machine's memory, both in bytes. The largest number stands for none.

@@ -12,11 +12,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use quorate_core::command::{DEDUP_CANCEL_HEADER, RoutingFields, means_cancel};
 use quorate_core::history::LeaseDetails;
-use quorate_core::limits::LABEL_BYTES_MAX;
-use quorate_core::placement::ATTEMPT_SEPARATOR;
 use quorate_proto::internal::Properties;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::common::error::BrokerError;
 
@@ -28,9 +25,6 @@ pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
 pub const AMQP_HEADERS_BYTES_MAX: usize = 3 * 128 * 1024;
 
 const LENGTH_BYTES: usize = 4;
-
-/// Precedes the hash in a [dedup key](Content::dedup_key).
-const BODY_MARK: &str = "body=";
 
 /// A message as its publisher gave it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,9 +43,6 @@ pub struct Content {
     pub group: String,
     /// Empty = none.
     pub dedup_id: String,
-    /// Only a message with the same dedup id and the same body is its duplicate.
-    #[serde(skip)]
-    pub dedups_by_body: bool,
     /// The basic properties as they were on the wire, if it was published over AMQP. `headers` has its headers as text.
     /// Those of an AMQP 1.0 message are converted, and followed by its sections without the body.
     pub amqp_properties: Bytes,
@@ -86,7 +77,6 @@ impl Content {
             priority: self.priority.into(),
             group: self.group,
             dedup_id: self.dedup_id,
-            dedups_by_body: self.dedups_by_body,
             amqp_properties: self.amqp_properties,
             is_from_pubsub: self.is_from_pubsub,
             is_scheduled: self.is_scheduled,
@@ -124,7 +114,6 @@ impl Content {
             priority: u8::try_from(properties.priority).map_err(|error| damaged(&error.to_string()))?,
             group: properties.group,
             dedup_id: properties.dedup_id,
-            dedups_by_body: properties.dedups_by_body,
             amqp_properties: properties.amqp_properties,
             is_from_pubsub: properties.is_from_pubsub,
             is_scheduled: properties.is_scheduled,
@@ -170,34 +159,13 @@ impl Content {
         Some(Box::new(RoutingFields {
             routing_key: self.routing_key.clone(),
             group: self.group.clone(),
-            dedup_id: self.dedup_key(),
+            dedup_id: self.dedup_id.clone(),
             headers: if with_headers {
                 self.headers.clone()
             } else {
                 Default::default()
             },
         }))
-    }
-
-    /// The dedup id as the state machine gets it. That has no bodies, so a hash stands for one. Dedup windows store the result, so it
-    /// never changes. The separator keeps the message in the partition of its id.
-    fn dedup_key(&self) -> String {
-        let id = &self.dedup_id;
-        // The state machine refuses an id that is too long.
-        if !self.dedups_by_body || !(1..=LABEL_BYTES_MAX).contains(&id.len()) {
-            return id.clone();
-        }
-        let hash = xxh3_64_with_seed(&self.body, xxh3_64(id.as_bytes()));
-        let suffix = format!("{ATTEMPT_SEPARATOR}{BODY_MARK}{hash:016x}");
-        id[..id.floor_char_boundary(LABEL_BYTES_MAX - suffix.len())].to_owned() + &suffix
-    }
-}
-
-/// The publisher's id in a dedup id of the state machine.
-pub(crate) fn without_body_hash(dedup_key: &str) -> &str {
-    match dedup_key.rsplit_once(ATTEMPT_SEPARATOR) {
-        Some((id, suffix)) if suffix.starts_with(BODY_MARK) => id,
-        _ => dedup_key,
     }
 }
 
@@ -234,7 +202,6 @@ mod tests {
             amqp_properties: Bytes::from_static(&[0, 0]),
             is_from_pubsub: true,
             is_scheduled: true,
-            dedups_by_body: true,
             extra_keys: vec!["cc".to_owned()],
             headers: BTreeMap::from([("a".to_owned(), "b".to_owned())]),
             body: Bytes::from_static(b"x"),
@@ -246,24 +213,6 @@ mod tests {
         };
         let laid_out = content.clone().encode().unwrap();
         assert_eq!(Content::decode(&laid_out).unwrap(), content);
-    }
-
-    #[test]
-    fn a_dedup_key_differs_with_the_id_and_with_the_body_and_fits_a_label() {
-        let key = |id: &str, body: &'static str| {
-            let content = Content {
-                dedup_id: id.to_owned(),
-                body: body.into(),
-                dedups_by_body: true,
-                ..Content::default()
-            };
-            content.dedup_key()
-        };
-        assert_eq!(key("", "a"), "");
-        assert_eq!(without_body_hash(&key("7", "a")), "7");
-        assert_ne!(key("7", "a"), key("7", "b"));
-        let [one, other] = ["1", "2"].map(|end| key(&("é".repeat(127) + end), "a"));
-        assert!(one != other && one.len() <= LABEL_BYTES_MAX, "{one}");
     }
 
     #[test]

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::command::{self, NewMessage, PUBSUB_EXCHANGE, Target};
+use quorate_core::command::{self, DedupMarks, NewMessage, PUBSUB_EXCHANGE, RoutingFields, Target};
 use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueName, RequestId, Timestamp};
-use quorate_core::limits::{PRIORITY_MAX, TRANSACTION_MESSAGES_MAX};
+use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Replacement};
 
 use crate::common::config::{
@@ -31,6 +31,8 @@ pub struct Publication {
     pub typed_headers: BTreeMap<String, String>,
     /// Its dedup id is only shown to consumers, and drops neither this message nor a later one.
     pub skips_dedup: bool,
+    /// What its gateway knows beside its dedup id. The marks that follow from its headers are added.
+    pub marks: DedupMarks,
 }
 
 /// A publish with its request id.
@@ -97,10 +99,18 @@ impl From<outcome::Published> for Published {
     }
 }
 
+/// What the encoding of some publishes depends on in the state.
+#[derive(Default)]
+pub(crate) struct Encoding {
+    /// Queues whose messages need their headers in the state, for dead-letter routing.
+    pub(crate) routed: BTreeSet<QueueName>,
+    /// The machine version in force is 6, which takes the marks of a dedup id for a part of it.
+    pub(crate) ignores_marks: bool,
+}
+
 /// Encodes the messages of one command for the log, and enforces the command's limits.
 pub(crate) struct Encoder<'a> {
-    /// Queues whose messages need their headers in the state, for dead-letter routing.
-    routed: &'a BTreeSet<QueueName>,
+    encoding: &'a Encoding,
     pub(crate) contents: Vec<Bytes>,
     bytes: usize,
     body_bytes_max: usize,
@@ -109,9 +119,9 @@ pub(crate) struct Encoder<'a> {
 }
 
 impl<'a> Encoder<'a> {
-    pub(crate) fn new(routed: &'a BTreeSet<QueueName>, limits: &Limits) -> Self {
+    pub(crate) fn new(encoding: &'a Encoding, limits: &Limits) -> Self {
         Self {
-            routed,
+            encoding,
             contents: Vec::new(),
             bytes: 0,
             body_bytes_max: limits.body_bytes,
@@ -121,11 +131,11 @@ impl<'a> Encoder<'a> {
     }
 
     /// For the transaction of a connection, which may be larger than other commands.
-    pub(crate) fn for_transaction(routed: &'a BTreeSet<QueueName>, limits: &Limits) -> Self {
+    pub(crate) fn for_transaction(encoding: &'a Encoding, limits: &Limits) -> Self {
         Self {
-            messages_max: TRANSACTION_MESSAGES_MAX,
+            messages_max: limits.transaction_messages(),
             bytes_max: limits.transaction_bytes(),
-            ..Self::new(routed, limits)
+            ..Self::new(encoding, limits)
         }
     }
 
@@ -144,7 +154,7 @@ impl<'a> Encoder<'a> {
             Target::Import(_) | Target::Replay(_) | Target::Replayed { .. }
         );
         let with_headers =
-            !is_import && !matches!(&target, Target::Queue(name) if !self.routed.contains(name));
+            !is_import && !matches!(&target, Target::Queue(name) if !self.encoding.routed.contains(name));
         self.contents.reserve(messages.len());
         let mut encoded = Vec::with_capacity(messages.len());
         for mut publication in messages {
@@ -177,8 +187,15 @@ impl<'a> Encoder<'a> {
                 .headers
                 .extend(publication.typed_headers);
         }
-        if let Some(fields) = routing_fields.as_mut().filter(|_| publication.skips_dedup) {
-            fields.dedup_id.clear();
+        if let Some(RoutingFields { dedup_id, .. }) = routing_fields.as_deref_mut() {
+            let content = &publication.content;
+            if publication.skips_dedup || dedup_id.is_empty() {
+                dedup_id.clear();
+            } else if !self.encoding.ignores_marks {
+                content.dedup_marks(publication.marks).append_to(dedup_id);
+            } else if let Some(of_retry) = content.dedup_id_of_retry_v6() {
+                *dedup_id = of_retry;
+            }
         }
         let priority = publication.content.priority;
         self.bytes += publication.content.body.len() + publication.content.headers_bytes();
@@ -243,7 +260,6 @@ impl Publication {
 mod tests {
     use std::collections::BTreeMap;
 
-    use quorate_core::command::RoutingFields;
     use quorate_core::outcome::MessageState;
 
     use super::*;
@@ -274,7 +290,11 @@ mod tests {
 
     fn routing_fields(target: Target, content: Content, routed: &[&str]) -> Option<Box<RoutingFields>> {
         let routed = routed.iter().map(|name| queue(name)).collect();
-        let publish = Encoder::new(&routed, &Limits::default())
+        let encoding = Encoding {
+            routed,
+            ..Encoding::default()
+        };
+        let publish = Encoder::new(&encoding, &Limits::default())
             .publish(publish(target, vec![content]))
             .unwrap();
         publish.messages[0].routing_fields.clone()
@@ -329,7 +349,7 @@ mod tests {
             name: ExchangeName::new("x").unwrap(),
             mandatory: true,
         };
-        let none = BTreeSet::new();
+        let none = Encoding::default();
         let mut encoder = Encoder::new(&none, &Limits::default());
         let forged = Content {
             exchange: "other".to_owned(),
@@ -341,7 +361,7 @@ mod tests {
 
     #[test]
     fn a_command_has_so_many_messages_and_bytes_over_all_its_publishes() {
-        let none = BTreeSet::new();
+        let none = Encoding::default();
         let mut encoder = Encoder::new(&none, &Limits::default());
         let many = |count| publish(Target::Queue(queue("q")), vec![Content::default(); count]);
         assert!(encoder.publish(many(0)).is_err());
@@ -375,7 +395,7 @@ mod tests {
                 ..Content::default()
             };
             let publish = publish(Target::Queue(queue("q")), vec![content]);
-            Encoder::new(&BTreeSet::new(), &limits).publish(publish)
+            Encoder::new(&Encoding::default(), &limits).publish(publish)
         };
         encode("abc").unwrap();
         assert_eq!(

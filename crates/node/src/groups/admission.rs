@@ -1,5 +1,6 @@
 //! On a group's leader: decides whether a client's request may enter the log.
 
+use bytes::Bytes;
 use quorate_core::command::{Command, Request, Verdict};
 use quorate_core::schedule::ScheduleChange;
 
@@ -19,6 +20,7 @@ impl Member {
         rights: &Rights<'_>,
         alarm: Option<&str>,
         request: &Request,
+        contents: &[Bytes],
         estimated: Option<usize>,
     ) -> Result<usize, BrokerError> {
         let command = &request.command;
@@ -27,7 +29,7 @@ impl Member {
             if let Some(alarm) = alarm.filter(|_| is_refused_by_alarm(command)) {
                 return Err(BrokerError::ResourcesLow(alarm.to_owned()));
             }
-            self.check_byte_quotas(command)?;
+            self.check_byte_quotas(command, contents)?;
             self.check_growth(command)?;
             estimated.map_or_else(|| work::weight(self.consensus(), command), Ok)
         };

@@ -88,7 +88,11 @@ impl Member {
         alarm: Option<&str>,
     ) -> (usize, Vec<(u32, BrokerError)>) {
         let (mut all_work, mut refused, mut rights) = (0, Vec::new(), None);
+        let mut later_contents = &proposal.contents[..];
         for ((ordinal, request), caller) in (0..).zip(&proposal.requests).zip(callers) {
+            let contents = later_contents
+                .split_off(..request.command.contents())
+                .unwrap_or_default();
             let Some(caller) = caller else {
                 all_work += work::estimate(self.consensus(), &request.command);
                 continue;
@@ -103,7 +107,7 @@ impl Member {
                 .get(ordinal as usize)
                 .filter(|work| **work > 0)
                 .map(|work| *work as usize);
-            match rights.and_then(|rights| self.admit(rights, alarm, request, estimated)) {
+            match rights.and_then(|rights| self.admit(rights, alarm, request, contents, estimated)) {
                 Ok(work) => all_work += work,
                 Err(error) => refused.push((ordinal, error)),
             }

@@ -1,10 +1,10 @@
 //! The byte quotas, which count the messages of all Raft groups. The state machine can check only its own group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::StateMachine;
-use quorate_core::command::{Command, Publish, Target};
-use quorate_core::ids::{Millis, QueueName};
+use bytes::Bytes;
+use quorate_core::command::Command;
+use quorate_core::ids::Millis;
 use quorate_core::outcome::Rejection;
 use quorate_core::quota::QuotaOwner;
 
@@ -74,9 +74,13 @@ impl Member {
         quotas
     }
 
-    /// On a leader: refuses a new publish to a queue whose byte quota all Raft groups together have reached. The state
+    /// On a leader: refuses a publish that adds bytes to a queue whose byte quota all Raft groups together have reached. The state
     /// machine can check only its own group.
-    pub(super) fn check_byte_quotas(&self, command: &Command) -> Result<(), BrokerError> {
+    pub(super) fn check_byte_quotas(
+        &self,
+        command: &Command,
+        mut contents: &[Bytes],
+    ) -> Result<(), BrokerError> {
         if !self.groups.has_placements() {
             return Ok(());
         }
@@ -84,36 +88,24 @@ impl Member {
         if full.is_empty() || !is_refused_by_alarm(command) {
             return Ok(());
         }
-        let refused = self.groups.look_at_root(|state| {
-            let queues = (command.publishes().iter()).flat_map(|publish| destinations(state, publish));
-            Vec::from_iter(queues.filter_map(|queue| {
+        let grown = self.consensus().with_state(|state| {
+            let grown = command.publishes().iter().flat_map(|publish| {
+                let own = contents.split_off(..publish.messages.len()).unwrap_or_default();
+                let lengths = own
+                    .iter()
+                    .map(|content| content.len().try_into().unwrap_or(u32::MAX));
+                state.queues_grown_by(publish, &Vec::from_iter(lengths))
+            });
+            BTreeSet::from_iter(grown.cloned())
+        });
+        let refusal = self.groups.look_at_root(|state| {
+            grown.into_iter().find_map(|queue| {
                 let mut owners = QuotaOwner::of_queue(&queue, state.settings(&queue)?);
                 let (owner, max) = owners.find_map(|owner| full.iter().find(|(of, _)| *of == owner))?;
-                drop(owners);
-                Some((queue, format!("the quota of {owner} is {max} bytes")))
-            }))
+                let limit = format!("the quota of {owner} is {max} bytes");
+                Some(Rejection::QueueFull { queue, limit })
+            })
         });
-        let grows = |(queue, _): &(QueueName, String)| {
-            !(self.consensus()).with_state(|state| state.is_stream_at_its_limit(queue))
-        };
-        match refused.into_iter().find(grows) {
-            Some((queue, limit)) => Err(Rejection::QueueFull { queue, limit }.into()),
-            None => Ok(()),
-        }
+        refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
     }
-}
-
-fn destinations(state: &StateMachine, publish: &Publish) -> Vec<QueueName> {
-    let name = match &publish.target {
-        Target::Queue(queue)
-        | Target::Import(queue)
-        | Target::Replay(queue)
-        | Target::Replayed { queue, .. } => return vec![queue.clone()],
-        Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => name,
-    };
-    let routes = publish.messages.iter().filter_map(|message| {
-        let fields = message.routing_fields.clone().unwrap_or_default();
-        state.preview_route(name, &fields.routing_key, &fields.headers)
-    });
-    routes.flat_map(|(queues, _)| queues).collect()
 }

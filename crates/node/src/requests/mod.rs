@@ -9,14 +9,12 @@
 //! | `partitions` | splits a command among its groups, and joins their replies |
 //! | `connection` | the steps of a connection that depend on groups and leaders |
 //! | `definitions` | waits until a change of definitions has reached the shards |
-//! | `transact` | checks a transaction whose leases are in several groups |
 //! | `polling` | pull leases that choose a partition |
 //! | `empty` | shows that a placed queue is empty |
 //! | `queries` | the reads that a replica serves for any node |
 //! | `browse` | reads messages and their contents |
 //! | `streams` | reads a page of a stream or a history |
 //! | `operate` | redrives and their undo |
-//! | `purge` | a purge that leaves the history |
 //! | `summary`, `gauges` | reads the counts of one partition |
 //! | `export` | reads the state that a move copies |
 
@@ -30,11 +28,9 @@ mod operate;
 mod partitions;
 mod polling;
 mod propose;
-mod purge;
 mod queries;
 mod streams;
 mod summary;
-mod transact;
 
 use std::net::IpAddr;
 use std::sync::Arc;

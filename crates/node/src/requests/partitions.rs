@@ -1,15 +1,15 @@
 //! Sends a command to where it belongs: one Raft group, several partitions of a queue, or the root.
 //!
-//! A request with parts in several groups is atomic in each. A change of definitions commits in the root, and is answered once
+//! A request with parts in several groups is atomic in each, and a transaction has no such parts. A change of definitions commits in the root, and is answered once
 //! the partitions concerned have applied it.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use futures_util::future::{BoxFuture, FutureExt as _, join_all};
+use futures_util::future::{BoxFuture, join_all};
 use quorate_core::command::{Command, Destination, Operation, Selector, Settlement, Subject};
 use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId};
-use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::outcome::{Rejection, Reply, Settled};
 use quorate_core::placement::PlacementChange;
 
 use super::{InOutage, Requester};
@@ -48,14 +48,7 @@ impl Requester {
         contents: Vec<Bytes>,
     ) -> Answered<Reply> {
         match command {
-            Command::Settle { settlements } => self.settle_in_each(id, settlements, Settling::Each).await,
-            Command::Transact {
-                settlements,
-                publishes,
-            } if publishes.is_empty() => {
-                Box::pin(self.check_parts_of_transaction(id, &settlements)).await?;
-                self.settle_in_each(id, settlements, Settling::Atomic).await
-            }
+            Command::Settle { settlements } => self.settle_in_each(id, settlements).await,
             Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
                 self.publish_in_its_group(id, command, contents).await
             }
@@ -67,22 +60,8 @@ impl Requester {
             // It removes messages from every partition.
             _ if let Subject::Messages(name) = command.subject() => {
                 let shards = self.groups().groups_of(name).await.into_iter();
-                let must_keep_history = || {
-                    self.login
-                        .rights()
-                        .is_ok_and(|rights| rights.must_keep_history(name))
-                };
-                let (position, replies) = match command {
-                    Command::PurgeQueue { states, .. } if states.ready && must_keep_history() => {
-                        let purges =
-                            shards.map(|shard| self.purge_keeping_history(shard, id, name, states).boxed());
-                        joined(join_all(purges).await)?
-                    }
-                    _ => {
-                        let commands = shards.map(|shard| (shard, command.clone()));
-                        self.propose_in_each(id, commands.collect()).await?
-                    }
-                };
+                let commands = shards.map(|shard| (shard, command.clone()));
+                let (position, replies) = self.propose_in_each(id, commands.collect()).await?;
                 let counts = replies.iter().map(|reply| match reply {
                     Reply::Purged { count } => Ok(*count),
                     other => Err(unexpected(other)),
@@ -105,10 +84,7 @@ impl Requester {
             self.kept_for_moves(&settlements),
             Some(self.groups().regrouped_at()),
         );
-        let (places, commands) = commands_of(
-            self.groups().route_settlements(settlements).await?,
-            Settling::Each,
-        );
+        let (places, commands) = commands_of(self.groups().route_settlements(settlements).await?);
         let group = commands.first().map_or(ShardId::ROOT, |(group, _)| *group);
         let in_order = order.enter(self.groups(), Routing { group, as_of }).await;
         for (shard, command) in &commands {
@@ -123,21 +99,16 @@ impl Requester {
         Ok(Box::pin(async move {
             let answers = join_all(answers).await;
             requester
-                .finish_settling(id, Settling::Each, kept, in_order, places, answers)
+                .finish_settling(id, kept, in_order, places, answers)
                 .await
         }))
     }
 
-    async fn settle_in_each(
-        &self,
-        id: Option<RequestId>,
-        settlements: Vec<Settlement>,
-        how: Settling,
-    ) -> Answered<Reply> {
+    async fn settle_in_each(&self, id: Option<RequestId>, settlements: Vec<Settlement>) -> Answered<Reply> {
         let kept = self.kept_for_moves(&settlements);
-        let (places, commands) = commands_of(self.groups().route_settlements(settlements).await?, how);
+        let (places, commands) = commands_of(self.groups().route_settlements(settlements).await?);
         let answers = self.answers_of_each(id, commands).await?;
-        self.finish_settling(id, how, kept, None, places, answers).await
+        self.finish_settling(id, kept, None, places, answers).await
     }
 
     fn kept_for_moves(&self, settlements: &[Settlement]) -> Option<Vec<Settlement>> {
@@ -148,7 +119,6 @@ impl Requester {
     async fn finish_settling(
         &self,
         id: Option<RequestId>,
-        how: Settling,
         kept: Option<Vec<Settlement>>,
         in_order: Option<Place>,
         places: Vec<Vec<usize>>,
@@ -164,7 +134,7 @@ impl Requester {
             // The client's own retry is the same request, so only one of them is executed.
             if id.is_some() && has_ended.is_ok() {
                 match self
-                    .propose_in_its_groups(id, how.command(all.clone()), Vec::new())
+                    .propose_in_its_groups(id, settle(all.clone()), Vec::new())
                     .await
                 {
                     Err(BrokerError::Rejected(Rejection::RequestForgotten)) => {}
@@ -175,10 +145,7 @@ impl Requester {
             for (answer, places) in answers.iter_mut().zip(&places) {
                 if has_ended.is_ok() && refusing(answer).is_some() {
                     let part = places.iter().map(|place| all[*place].clone()).collect();
-                    *answer = match self
-                        .propose_in_its_groups(None, how.command(part), Vec::new())
-                        .await
-                    {
+                    *answer = match self.propose_in_its_groups(None, settle(part), Vec::new()).await {
                         // Another attempt may have applied it.
                         Ok((_, Reply::Settled(results)))
                             if id.is_some() && results.iter().any(Result::is_err) =>
@@ -192,9 +159,10 @@ impl Requester {
             }
         }
         // After a move, a retry can be split otherwise than the request whose reply is remembered.
-        match how.join(places, all_or_unknown(answers)?) {
+        let (position, replies) = all_or_unknown(answers)?;
+        match in_request_order(places, replies) {
             Err(_) if self.groups().has_moved_messages() => forgotten(),
-            joined => joined,
+            results => Ok((position, Reply::Settled(results?))),
         }
     }
 
@@ -376,47 +344,14 @@ fn subjects(command: &Command) -> Vec<Destination> {
     }
 }
 
-/// The two requests that only settle.
-#[derive(Clone, Copy)]
-enum Settling {
-    Each,
-    /// A transaction, which is atomic in each group.
-    Atomic,
+fn settle(settlements: Vec<Settlement>) -> Command {
+    Command::Settle { settlements }
 }
 
-impl Settling {
-    fn command(self, settlements: Vec<Settlement>) -> Command {
-        match self {
-            Self::Each => Command::Settle { settlements },
-            Self::Atomic => Command::Transact {
-                settlements,
-                publishes: Vec::new(),
-            },
-        }
-    }
-
-    fn join(self, places: Vec<Vec<usize>>, (position, replies): (Position, Vec<Reply>)) -> Answered<Reply> {
-        let reply = match self {
-            Self::Each => Reply::Settled(in_request_order(places, replies, |reply| match reply {
-                Reply::Settled(results) => Ok(results),
-                other => Err(unexpected(&other)),
-            })?),
-            Self::Atomic => Reply::Transacted {
-                settled: in_request_order(places, replies, |reply| match reply {
-                    Reply::Transacted { settled, .. } => Ok(settled),
-                    other => Err(unexpected(&other)),
-                })?,
-                published: Vec::new(),
-            },
-        };
-        Ok((position, reply))
-    }
-}
-
-fn commands_of(parts: Parts<Settlement>, how: Settling) -> (Vec<Vec<usize>>, Vec<(ShardId, Command)>) {
+fn commands_of(parts: Parts<Settlement>) -> (Vec<Vec<usize>>, Vec<(ShardId, Command)>) {
     let parts = parts.into_iter();
     parts
-        .map(|(shard, places, items)| (places, (shard, how.command(items))))
+        .map(|(shard, places, items)| (places, (shard, settle(items))))
         .unzip()
 }
 
@@ -449,15 +384,16 @@ fn joined(answers: Vec<Answered<Reply>>) -> Result<(Position, Vec<Reply>), Broke
     }
 }
 
-/// Joins the results of the parts of one request, given the places in the request that each part had.
-fn in_request_order<T>(
+/// Joins the results of the parts of a settle request, given the places in the request that each part had.
+fn in_request_order(
     places: Vec<Vec<usize>>,
     replies: Vec<Reply>,
-    results_of: impl Fn(Reply) -> Result<Vec<T>, BrokerError>,
-) -> Result<Vec<T>, BrokerError> {
+) -> Result<Vec<Result<Settled, Rejection>>, BrokerError> {
     let mut all = Vec::new();
     for (places, reply) in places.into_iter().zip(replies) {
-        let results = results_of(reply)?;
+        let Reply::Settled(results) = reply else {
+            return Err(unexpected(&reply));
+        };
         if results.len() != places.len() {
             return Err(unexpected(&Reply::Done));
         }

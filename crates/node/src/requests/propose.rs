@@ -88,7 +88,7 @@ impl Requester {
         let request = self.request(id, command);
         let work = self
             .member
-            .admit(&self.rights_on_leader()?, None, &request, None)?;
+            .admit(&self.rights_on_leader()?, None, &request, &[], None)?;
         let (requests, contents) = (vec![request], Vec::new());
         let (batcher, sequence) = (&self.shard().batcher, Sequence::default());
         let submitted = batcher.submit(
@@ -165,9 +165,13 @@ impl Requester {
             false => None,
         };
         let request = self.request(id, command);
-        let work = self
-            .member
-            .admit(&self.rights_on_leader()?, alarm.as_deref(), &request, None)?;
+        let work = self.member.admit(
+            &self.rights_on_leader()?,
+            alarm.as_deref(),
+            &request,
+            &contents,
+            None,
+        )?;
         let id = request.id;
         let proposal = Proposal {
             requests: vec![request],

@@ -231,9 +231,12 @@ queries! {
         replica.member().read_state(|state| is_new(state).then(|| state.partition_use(queue))).await?
     }
 
+    #[expect(dead_code, reason = "only the last release asks it, before it applies a transaction in parts")]
     query_refusal Refusal(replica, id: Option<RequestId>, numbered: Vec<(usize, Settlement)>) -> SettlementCheck {
-        let is_known = |state: &StateMachine| id.is_some_and(|id| state.knows_request(id));
-        replica.member().read_state(|state| SettlementCheck { is_known: is_known(state), refusal: state.refusal_of_settlements(&numbered) }).await?
+        drop(numbered);
+        let is_known = replica.member().read_state(|state| id.is_some_and(|id| state.knows_request(id))).await?;
+        let refusal = "the request is atomic, and its parts are in different shards; send them separately";
+        SettlementCheck { is_known, refusal: Some(Rejection::CrossPlacement(refusal.to_owned())) }
     }
 
     query_inventory Inventory(replica, copy: u64, from: Option<QueueId>) -> Inventory {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use amq_protocol::types::AMQPValue;
 use bytes::{BufMut as _, Bytes};
-use quorate_node::broker::{REPLAY_HEADER, StreamMessage};
+use quorate_node::broker::StreamMessage;
 use quorate_node::content::Content;
 use quorate_node::types::{DeadLetter, DeathRecords, LeaseDetails, Leased, QueueName};
 use serde_amqp::Value;
@@ -158,8 +158,8 @@ impl Delivery<'_> {
         {
             added.insert(DELAY, &Value::Long(delay));
         }
-        if let Some(id) = content.headers.get(REPLAY_HEADER) {
-            added.insert(REPLAY_HEADER, &id.as_str().into());
+        for (name, value) in message::added_headers(content) {
+            added.insert(name, &value.into());
         }
         let mut head = self.head(content, list, &own, added);
         head.extend_from_slice(envelope.properties);

@@ -17,8 +17,6 @@ const REDELIVERIES: u64 = 20;
 /// A note has a command for each vhost, up to this many.
 const VHOSTS_MAX: usize = 10;
 
-const DEDUPLICATION: &str = "every queue drops a message whose x-deduplication-header it has seen within 5 minutes; \
-                             `quorate queue update QUEUE --vhost VHOST --dedup-window 0s` turns that off";
 const HEADERS: &str = "the headers x-dedup-id, x-group and x-delay drop, hold back and delay messages on every queue; \
                        rename them if they mean something else";
 const CONSUMER_TIMEOUT: &str = "a consumer that hangs keeps its messages unless its queue has a consumer timeout; \
@@ -38,7 +36,6 @@ pub(super) fn notes(file: &File, planner: &Planner) -> Vec<String> {
     let has_quorum = file.queues.iter().any(is_quorum);
     let delivery_limit = format!("{DELIVERY_LIMIT}; {}", delivery_limit_remedy(file, planner));
     let notes = [
-        (DEDUPLICATION, true),
         (HEADERS, true),
         (CONSUMER_TIMEOUT, version < (4, 3) || has_quorum),
         (delivery_limit.as_str(), version >= (4, 0) && has_quorum),

@@ -8,9 +8,9 @@ use quorate_node::access::exported_password_hash;
 use quorate_node::admin::{JSON_DEPTH_MAX, check_nesting};
 use quorate_node::broker::undeclared;
 use quorate_node::types::{
-    Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, Pattern, PlacementName, Policy,
-    PolicyKind, QueueName, QueueType, Quota, QuotaOwner, REPLICAS_DEFAULT, Settings, User, UserName,
-    VhostInfo, VhostName,
+    BACKOFF_INITIAL_DEFAULT, Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, Pattern,
+    PlacementName, Policy, PolicyKind, QueueName, QueueType, Quota, QuotaOwner, REPLICAS_DEFAULT, Settings,
+    User, UserName, VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 use serde::Serialize;
@@ -402,7 +402,11 @@ impl<'a> Scope<'a> {
         patch
             .two_priorities
             .get_or_insert(is_quorum_default && takes_default);
-        let mut own = native::write(settings.changes_from(&plain.patched(&patch)));
+        let mut imported = plain.patched(&patch);
+        if settings.has_native_defaults() {
+            imported.backoff_initial = BACKOFF_INITIAL_DEFAULT;
+        }
+        let mut own = native::write(settings.changes_from(&imported));
         let set = native::write(settings.changes_from(&plain));
         let noted = own.iter().filter(|(name, _)| set.contains_key(*name));
         note_own(format_args!("queue '{name}' in vhost '{vhost}'"), noted, notes);

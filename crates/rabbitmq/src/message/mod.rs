@@ -4,12 +4,10 @@
 //! | --- | --- |
 //! | `property_list` | their encoding |
 //! | `properties` | their effects on a publish, and their changes on a delivery |
-//! | `attempt` | the dedup id of a consumer's retry |
 //! | `deaths` | the `x-death` headers |
 //! | `json` | their JSON in the management API |
 //! | `native` | reading, setting and searching them over gRPC and the HTTP API |
 
-mod attempt;
 pub(crate) mod deaths;
 mod json;
 mod native;
@@ -25,7 +23,9 @@ pub use self::json::{check_headers, from_json, to_json};
 pub use self::native::{
     has_field, json_of_browsed, json_of_delivery, json_of_stream_message, set_content_type, set_properties,
 };
-pub(crate) use self::properties::{DELAY, DELIVERY_COUNT, PERSISTENT, basic_properties, details_of_letter};
+pub(crate) use self::properties::{
+    DELAY, DELIVERY_COUNT, PERSISTENT, added_headers, basic_properties, details_of_letter,
+};
 pub use self::properties::{
     Inbound, Outbound, imported, inbound, outbound, outbound_of_stream, stored_routing,
 };

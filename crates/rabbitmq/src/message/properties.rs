@@ -10,21 +10,22 @@ use bytes::Bytes;
 use quorate_node::access::{Identity, REPLY_TO};
 use quorate_node::broker::{Publication, REPLAY_HEADER, StreamMessage};
 use quorate_node::content::{AmqpRouting, Content};
+use quorate_node::dedup::{DEDUP_ID_HEADER, DEDUPLICATION_HEADER};
 use quorate_node::schedule;
 use quorate_node::types::{
-    DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, UserName,
+    DEDUP_ORIGIN_HEADER, DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName, ROUTING_KEY_BYTES_MAX,
+    SPAN_MAX, UserName,
 };
 
 use super::property_list::{Property, PropertyList, without_sections};
-use super::{Error, Result, attempt, deaths};
+use super::{Error, Result, deaths};
 use crate::amqp1::{fits_frame, header_of_annotation};
-use crate::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
+use crate::arguments::{self, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use crate::streams::OFFSET;
 use crate::table::{as_integer, field, label, short, string, table, text, typed_text};
 
 pub(crate) const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";
-const DEDUP_ID: &str = "x-dedup-id";
 pub(crate) const DELIVERY_COUNT: &str = "x-delivery-count";
 /// RabbitMQ 4.3 sets it beside [`DELIVERY_COUNT`].
 const ACQUIRED_COUNT: &str = "x-acquired-count";
@@ -78,9 +79,9 @@ pub fn inbound(
     let content = Content {
         body,
         routing_key,
-        dedup_id: label_of(headers, DEDUP_ID)
+        dedup_id: label_of(headers, DEDUP_ID_HEADER)
             .or_else(|| label_of(headers, DEDUPLICATION_HEADER))
-            .map_or_default(|id| attempt::dedup_id(id, headers)),
+            .unwrap_or_default(),
         amqp_properties: encoded.clone(),
         ..Content::default()
     };
@@ -343,7 +344,6 @@ pub(super) fn outbound_from(
     let (exchange, routing_key) = published.after(&history.route);
     let counts_deliveries = redelivered && details.is_durable;
     let is_native = content.amqp_properties.is_empty();
-    let replay_of = content.headers.get(REPLAY_HEADER);
     let changed = || -> Result<Bytes> {
         let mut properties = if is_native {
             of_native(content)?
@@ -355,10 +355,10 @@ pub(super) fn outbound_from(
             properties.change_headers(&[], &table(added.into_iter().flatten()))?;
         }
         // A publisher's own header keeps its type.
-        if let Some(id) = replay_of
-            && field(&properties.headers()?, REPLAY_HEADER).is_none_or(|own| text(own) != *id)
-        {
-            properties.change_headers(&[], &table([(REPLAY_HEADER, string(id))]))?;
+        for (name, value) in added_headers(content) {
+            if field(&properties.headers()?, name).is_none_or(|own| text(own) != value) {
+                properties.change_headers(&[], &table([(name, string(value))]))?;
+            }
         }
         if !details.annotations.is_empty() {
             let headers = (details.annotations.iter())
@@ -381,7 +381,7 @@ pub(super) fn outbound_from(
     };
     let is_changed = is_native
         || content.is_scheduled
-        || replay_of.is_some()
+        || added_headers(content).next().is_some()
         || counts_deliveries
         || !details.annotations.is_empty()
         || !history.deaths.is_empty();
@@ -392,9 +392,15 @@ pub(super) fn outbound_from(
     (short(exchange), short(routing_key), properties)
 }
 
+/// The headers that a replay and a delivery add to a content, and that its stored properties lack.
+pub(crate) fn added_headers(content: &Content) -> impl Iterator<Item = (&'static str, &str)> {
+    let names = [REPLAY_HEADER, DEDUP_ORIGIN_HEADER].into_iter();
+    names.filter_map(|name| Some((name, content.headers.get(name)?.as_str())))
+}
+
 /// The properties of a message that another protocol published.
 pub(super) fn of_native(content: &Content) -> Result<PropertyList<'static>> {
-    let labels = [(GROUP, &content.group), (DEDUP_ID, &content.dedup_id)]
+    let labels = [(GROUP, &content.group), (DEDUP_ID_HEADER, &content.dedup_id)]
         .into_iter()
         .filter(|(_, value)| !value.is_empty());
     let headers = content
@@ -597,7 +603,11 @@ mod tests {
             imported(content, has_delivery_count, &QueueName::new("jobs").unwrap()).unwrap()
         };
         let count = (DELIVERY_COUNT, AMQPValue::LongLongInt(2));
-        let all = encoded(&[(DELAY, string("20")), (DEDUP_ID, string("a")), count.clone()]);
+        let all = encoded(&[
+            (DELAY, string("20")),
+            (DEDUP_ID_HEADER, string("a")),
+            count.clone(),
+        ]);
         let Publication { content, delay, .. } = import(all.clone(), false);
         assert_eq!(
             (content.amqp_properties, &*content.dedup_id, delay),

@@ -57,9 +57,9 @@ ALLOWED = (
         "Streams",
         "A confirm waits for a sync. Filters and `last` select single messages, not chunks. Retention "
         "removes blocks of up to 256 KiB, not segments. The message count is current. Headers keep their "
-        "types, tables and arrays included. Consumers have no timeout. An ack never frees the prefetch of "
-        "a later consumer with the same tag.",
-        [matchers.chunks_of_stream, matchers.retention_of_stream],
+        "types, tables and arrays included. Consumers have no timeout. A delete honours `if-empty` and "
+        "`if-unused`. An ack never frees the prefetch of a later consumer with the same tag.",
+        [matchers.chunks_of_stream, matchers.retention_of_stream, matchers.condition_of_stream_delete],
         [matchers.stale_count_of_stream, matchers.converted_header_of_stream],
     ),
     Row(
@@ -105,7 +105,9 @@ ALLOWED = (
     ),
     Row(
         "Dead letters",
-        "A dead letter waits in its queue while one of its targets is full.<br>If dead letters and other "
+        "A dead letter waits in its queue while one of its targets is full, while its exchange is missing, "
+        "or while it has no route. One that would go round in a cycle stays in the dead set.<br>If dead "
+        "letters and other "
         "messages reach a queue at the same time, their order may differ from RabbitMQ's. A length limit may "
         "then drop another message.<br>Two rules are those of RabbitMQ 3: the broker adds to an `x-death` "
         "header that the publisher has set, and `x-dead-letter-routing-key` removes `CC`.<br>RabbitMQ takes "
@@ -113,6 +115,7 @@ ALLOWED = (
         "not.",
         [
             matchers.dead_letter_waits,
+            matchers.dead_letter_is_kept,
             matchers.dead_letters_in_other_order,
             matchers.other_dead_letter_dropped,
         ],

@@ -195,6 +195,20 @@ def dead_letter_waits(case: Difference) -> bool:
     return _has_dead_letter_exchange(case) and _can_be_full(case) and has_effect
 
 
+def dead_letter_is_kept(case: Difference) -> bool:
+    """A letter that RabbitMQ has dropped keeps its queue from being empty, or arrives once it has a route."""
+    is_not_empty = case.errors == [None, 406] and bool(case.step.fields.get("if_empty"))
+    gets_route = case.step.method in ("exchange.declare", "exchange.bind", "queue.bind", "queue.declare")
+    arrives = gets_route and _only_messages_differ(case) and _holds_more(case.ours, case.theirs)
+    return _has_dead_letter_exchange(case) and (is_not_empty or arrives)
+
+
+def condition_of_stream_delete(case: Difference) -> bool:
+    is_conditional = bool(case.step.fields.get("if_empty") or case.step.fields.get("if_unused"))
+    is_refused = case.step.method == "queue.delete" and case.errors == [None, 406]
+    return is_refused and is_conditional and "stream" in case.declared("x-queue-type")
+
+
 def dead_letters_in_other_order(case: Difference) -> bool:
     """Another message is in the place of a dead letter. The same one with other headers does not count."""
 

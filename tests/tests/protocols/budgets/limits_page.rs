@@ -13,7 +13,7 @@ const UNITS: [&str; 11] = [
 #[rustfmt::skip]
 const WITHOUT_ROW: &[(&str, &[&str])] = &[
     ("the range of a value, which takes the same memory whatever it is", &[
-        "Priority", "[Rate limit]", "Burst of", "Partitions of a stream", "Message and context values",
+        "Priority", "A time in", "[Rate limit]", "Burst of", "Partitions of a stream", "Message and context values",
     ]),
     ("part of one request, whose memory `rules::memory` and `rules::decoding` check on every protocol", &[
         "Nesting of", "Messages in one", "[Fields]", "Publishes in one", "Data that one", "Copies made by", "[Routing work]",

@@ -58,6 +58,7 @@ pub(super) const ROWS: &[Row] = &[
     row!(batches_of_tiny_messages, 1_000, 2, false, []),
     row!(batches_in_rate_limited_groups, 500, 2, false, ["Empty groups"]),
     row!(batches_of_replacements, 500, 2, false, []),
+    row!(batches_of_cancels, 500, 2, false, []),
     row!(batches_that_stay_leased, 500, 1, false, ["Prefetch of a", "Prefetch over", "Leased messages of a consumer", "Leased messages of a channel", "Leased messages of a line"]),
     row!(messages_with_annotations, 500, 2, false, ["Annotations that"]),
     row!(clients_that_have_left, 100_000, 256, false, ["Remembered client ids", "Outcomes that"]),
@@ -309,6 +310,21 @@ async fn batches_of_replacements(scene: &Scene, number: usize) -> Result<()> {
         .zip(ids)
         .map(|(message, id)| message.dedup_id(id).delay(DAY));
     client.publish_all("latest", messages).await?;
+    Ok(())
+}
+
+/// Each cancel has a new key, which the queue remembers.
+async fn batches_of_cancels(scene: &Scene, number: usize) -> Result<()> {
+    let client = &scene.client;
+    client
+        .declare_queue("cancelled")
+        .dedup_mode("replace")
+        .send()
+        .await?;
+    let ids = (number * BATCH..).map(|id| format!("{id:0255}"));
+    let cancels =
+        (tiny(BATCH).zip(ids)).map(|(message, id)| message.dedup_id(id).header("x-dedup-cancel", "true"));
+    client.publish_all("cancelled", cancels).await?;
     Ok(())
 }
 

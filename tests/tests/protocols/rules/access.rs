@@ -46,7 +46,7 @@ async fn on_a_current_node() -> Result<()> {
         check!(private_queues_cannot_be_managed(cluster)).await,
         check!(listings_omit_hidden_destinations(cluster)).await,
         check!(default_exchange_is_fixed(cluster)).await,
-        check!(purge_of_a_reader_leaves_the_history(cluster)).await,
+        check!(purge_leaves_the_history(cluster)).await,
     ];
     all("\n", outcomes)
 }
@@ -306,7 +306,7 @@ async fn default_exchange_is_fixed<D: Driver>(cluster: &Secured) -> Result<()> {
     .await
 }
 
-async fn purge_of_a_reader_leaves_the_history<D: Driver>(cluster: &Secured) -> Result<()> {
+async fn purge_leaves_the_history<D: Driver>(cluster: &Secured) -> Result<()> {
     let (caller, root) = (cluster.user().await?, &cluster.root);
     let queue = caller.queue.as_str();
     let history = root.update_queue(queue).keep_acked(Duration::from_secs(3_600));
@@ -319,7 +319,7 @@ async fn purge_of_a_reader_leaves_the_history<D: Driver>(cluster: &Secured) -> R
         .remove(0)
         .ack()
         .await?;
-    for (configure, kept) in [("", 1), (".*", 0)] {
+    for configure in ["", ".*"] {
         let permissions = Permissions {
             configure: configure.to_owned(),
             write: String::new(),
@@ -334,7 +334,7 @@ async fn purge_of_a_reader_leaves_the_history<D: Driver>(cluster: &Secured) -> R
         );
         let left = root.stream_info(queue).await?.messages;
         ensure!(
-            left == kept,
+            left == 1,
             "with configure {configure:?}, the history has {left} messages"
         );
     }

@@ -49,7 +49,7 @@ const EXEMPT: &[(&[&str], &[&str], &str)] = &[
     (&["private_queues_take_only_publishes", "silent_worker_loses_its_messages", "blocked_worker_that_exits_is_noticed", "a_move_delivers_nothing_again",
         "panic_releases_the_leases"],
         &["Redis", "ZeroMq"], "pub/sub has no queues and holds no messages"),
-    (&["private_queues_cannot_be_managed", "default_exchange_is_fixed", "purge_of_a_reader_leaves_the_history", "listings_omit_hidden_destinations"],
+    (&["private_queues_cannot_be_managed", "default_exchange_is_fixed", "purge_leaves_the_history", "listings_omit_hidden_destinations"],
         &["GrpcStream", "Events", "WebSocket", "Line", "Redis", "ZeroMq"], "it only carries messages"),
     (&["token_has_its_scopes_until_it_expires", "token_follows_its_issuer"],
         &["ZeroMq"], "its password has at most 255 bytes"),

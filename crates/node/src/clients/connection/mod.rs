@@ -322,8 +322,8 @@ impl Connection {
         command: fn(command::Publish) -> Command,
         publish: Publish,
     ) -> Result<Pending, BrokerError> {
-        let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
-        let mut encoder = Encoder::new(&routed, self.broker.limits());
+        let encoding = self.broker.encoding_of(std::slice::from_ref(&publish));
+        let mut encoder = Encoder::new(&encoding, self.broker.limits());
         let command = command(encoder.publish(publish)?);
         self.enqueue(channel, command, encoder.contents).await
     }

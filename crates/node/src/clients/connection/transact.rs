@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use quorate_core::command::{self, Command, Settlement};
-use quorate_core::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use quorate_core::outcome::Reply;
 use quorate_mutants::mutant;
 
@@ -23,7 +22,7 @@ struct Encoded {
 
 impl Connection {
     /// Settles and publishes atomically, as a publisher of [that channel](Self::offer_on). It is refused as a whole if it is
-    /// too large, or if one of its leases has ended while the queue still exists.
+    /// too large for the node's memory, if it spans shards, or if one of its leases has ended while the queue still exists.
     pub async fn transact(
         &self,
         channel: u16,
@@ -31,8 +30,9 @@ impl Connection {
         publishes: Vec<Publish>,
     ) -> Result<Reply, BrokerError> {
         let messages = publishes.iter().map(|publish| publish.messages.len()).sum();
-        check_size("messages", messages, TRANSACTION_MESSAGES_MAX)?;
-        check_size("settlements", settlements.len(), TRANSACTION_SETTLEMENTS_MAX)?;
+        let limits = self.broker.limits();
+        check_size("messages", messages, limits.transaction_messages())?;
+        check_size("settlements", settlements.len(), limits.transaction_settlements())?;
         if mutant!("transaction-in-parts") && !publishes.is_empty() && !settlements.is_empty() {
             let published = Box::pin(self.commit(channel, Vec::new(), publishes)).await?;
             Box::pin(self.commit(channel, settlements, Vec::new())).await?;
@@ -70,8 +70,8 @@ impl Connection {
     }
 
     fn encode(&self, settlements: Vec<Settlement>, publishes: Vec<Publish>) -> Result<Encoded, BrokerError> {
-        let routed = self.broker.queues_that_route(&publishes);
-        let mut encoder = Encoder::for_transaction(&routed, self.broker.limits());
+        let encoding = self.broker.encoding_of(&publishes);
+        let mut encoder = Encoder::for_transaction(&encoding, self.broker.limits());
         let publishes = publishes.into_iter().map(|publish| encoder.publish(publish));
         Ok(Encoded {
             settlements,

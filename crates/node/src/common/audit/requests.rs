@@ -465,7 +465,7 @@ fn settlement(asked: &Settlement, result: Option<&Result<Settled, Rejection>>) -
         Verdict::Ack => ("ack", None),
         Verdict::Nack { delay, .. } => ("nack", *delay),
         Verdict::Release => ("release", None),
-        Verdict::DeadLetter { .. } => ("dead-letter", None),
+        Verdict::DeadLetter { .. } | Verdict::Reject { .. } => ("dead-letter", None),
         Verdict::Extend { lease } => ("extend", *lease),
         Verdict::Annotate(_) => ("annotate", None),
     };

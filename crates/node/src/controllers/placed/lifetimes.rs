@@ -1,12 +1,12 @@
 //! The root decides when a placed queue ends, and cannot see into its shards. So its leader tells it which shards are
-//! unavailable, ends abandoned delete checks, and deletes the backlog queues whose partitions are all empty.
+//! unavailable, renews the queues that have leases, ends abandoned delete checks, and deletes the backlog queues whose partitions are all empty.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_core::command::Command;
-use quorate_core::ids::Millis;
+use quorate_core::ids::{Millis, QueueId, QueueName};
 use quorate_core::placement::{DeleteCheckStep, PlacementChange};
 
 use crate::groups::RaftGroups;
@@ -17,6 +17,9 @@ use crate::shard::COMMIT_WITHIN;
 const CHECK_AGE_MAX: Millis = Millis(10_000);
 
 const OUTAGES_EVERY: Duration = Duration::from_millis(250);
+
+/// Longer than the time between two rounds, so that no queue expires between them.
+const RENEWAL_MARGIN: Millis = Millis(2_500);
 
 const BACKLOGS_EVERY: Duration = Duration::from_secs(1);
 
@@ -30,6 +33,26 @@ impl Lifetimes {
         Self {
             node: Requester::of_node(groups),
         }
+    }
+
+    /// A queue that is about to expire stays if a partition has a lease, or does not answer.
+    async fn renew_leased_queues(&self) {
+        let now = self.groups().root().time();
+        let queues = self.groups().look_at_root(|state| {
+            let queues = state.placed_queues_near_expiry(now, RENEWAL_MARGIN);
+            Vec::from_iter(queues.map(|(id, name)| (id, name.clone())))
+        });
+        let renew = async |(id, name): (QueueId, QueueName)| {
+            let shards = self.groups().groups_of(&name).await.into_iter();
+            let uses = join_all(shards.map(|shard| self.node.query_use_before(shard, id, None))).await;
+            if !uses
+                .iter()
+                .all(|used| matches!(used, Ok(Some(used)) if !used.has_leases()))
+            {
+                self.node.renew_idle_time(&name);
+            }
+        };
+        join_all(queues.into_iter().map(renew)).await;
     }
 
     /// On the root's leader.
@@ -65,6 +88,7 @@ impl Lifetimes {
         let backlogs = async {
             loop {
                 if is_due() {
+                    self.renew_leased_queues().await;
                     self.end_abandoned_delete_checks().await;
                     self.node.delete_empty_backlog_queues().await;
                 }

@@ -72,7 +72,7 @@ impl Session {
             let (place, may_repeat) = (self.turn, self.reattaches());
             let Attachment { chunk, shard, .. } = &mut self.attachments[place];
             let shard = *shard;
-            let event = chunk.events.pop_front().expect("an event is ready");
+            let mut event = chunk.events.pop_front().expect("an event is ready");
             let now = match chunk.time {
                 Some((time, arrived)) => time.after(Millis(arrived.elapsed().as_millis() as u64)),
                 None => self.requester.shard().time(),
@@ -81,8 +81,13 @@ impl Session {
             if chunk.events.is_empty() {
                 (*chunk, self.turn) = (Chunk::default(), place + 1);
             }
-            match &event {
-                Event::Deliver { consumer, leased, .. } => {
+            match &mut event {
+                Event::Deliver {
+                    consumer,
+                    leased,
+                    content,
+                    ..
+                } => {
                     // The group to which a queue has moved sends its leases again.
                     let Some(Consumer {
                         passed, link_credit, ..
@@ -98,6 +103,7 @@ impl Session {
                     let may_repeat = may_repeat || has_moved;
                     if leased.leased_until > now && !(may_repeat && passed.contains(shard, grant)) {
                         passed.insert(shard, grant);
+                        content.add_origin(leased);
                         let user = self.login.user().map_or("", |user| user.as_str());
                         panics::inject("delivery", user.as_bytes());
                         if let Some(link_credit) = link_credit {

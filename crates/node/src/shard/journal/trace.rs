@@ -9,7 +9,7 @@ use quorate_raft::{Coverage, Journal as Chunks};
 
 use super::codec::{Malformed, Reader, Recorded};
 use super::{Journal, View};
-use crate::common::content::{Content, without_body_hash};
+use crate::common::content::Content;
 
 /// Maximum events in one trace.
 pub(crate) const EVENTS_MAX: usize = 10_000;
@@ -178,8 +178,7 @@ impl Search {
         else {
             return false;
         };
-        let more =
-            (self.dedup_id.as_deref()).is_some_and(|id| id == dedup_id || id == without_body_hash(dedup_id));
+        let more = self.dedup_id.as_ref() == Some(dedup_id);
         if more && self.messages.len() == MESSAGES_MAX {
             self.truncated = true;
             return false;

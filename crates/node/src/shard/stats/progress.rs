@@ -21,7 +21,7 @@ const POLL_GAP_MAX: Millis = Millis(600_000);
 
 #[derive(Default)]
 pub(crate) struct Progress {
-    /// Has only the queues that had leases in the last period.
+    /// Has only the queues that had leases in the last period, or whose messages have been in a backoff since.
     marks: BTreeMap<QueueId, Marks>,
     /// Rate-limited queues, each with the time until which its last delivery counts as a worker.
     polled: BTreeMap<QueueId, Timestamp>,
@@ -33,6 +33,8 @@ struct Marks {
     /// The queue's count of acks.
     acked: Unchanged<u64>,
     sampled_at: Timestamp,
+    /// The last sample with a lease or a delivery.
+    leased_at: Timestamp,
 }
 
 struct Unchanged<T> {
@@ -44,6 +46,14 @@ impl Progress {
     pub(super) fn record(&mut self, now: Timestamp, queue: QueueProbe<'_>, traffic: &Traffic) {
         let lease = queue.oldest_lease();
         if lease.is_none() && traffic.delivered == 0 {
+            // The messages of a hung worker wait for a backoff between their leases.
+            if queue.counts().delayed > 0 && queue.settings().backoff_initial != Millis(0) {
+                let is_recent =
+                    |marks: &&mut Marks| now.since(marks.leased_at) <= queue.settings().backoff_max;
+                if let Some(marks) = self.marks.get_mut(&queue.id()).filter(is_recent) {
+                    marks.sampled_at = now;
+                }
+            }
             return;
         }
         let rates = [queue.settings().rate_limit, queue.settings().group_rate_limit];
@@ -63,10 +73,11 @@ impl Progress {
             grant: Unchanged { value: grant, since },
             acked: Unchanged { value: acked, since },
             sampled_at: now,
+            leased_at: now,
         });
         marks.grant.set(grant, now);
         marks.acked.set(acked, now);
-        marks.sampled_at = now;
+        (marks.sampled_at, marks.leased_at) = (now, now);
     }
 
     pub(super) fn end_period(&mut self, now: Timestamp) {

@@ -1,0 +1,122 @@
+//! What a node adds to a dedup id, for all protocols: the origin of a delivery, and the [marks](DedupMarks) of a publish.
+//!
+//! Frameworks retry a message by publishing it with all its headers. So a delivery carries [`DEDUP_ORIGIN_HEADER`], and a publish
+//! that brings it back is a new attempt with the age of the first.
+
+use quorate_core::command::{DEDUP_ORIGIN_HEADER, DedupMarks, Origin};
+use quorate_core::effect::Leased;
+use quorate_core::limits::LABEL_BYTES_MAX;
+use quorate_core::placement::ATTEMPT_SEPARATOR;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::content::Content;
+
+/// The header that has the dedup id of an AMQP message.
+pub const DEDUP_ID_HEADER: &str = "x-dedup-id";
+/// The header that has a message's key for RabbitMQ's deduplication plugin.
+pub const DEDUPLICATION_HEADER: &str = "x-deduplication-header";
+
+/// The headers by which release 0.6.0 tells a retry: Celery's, Spring's, and those of a dead letter.
+const RETRY_HEADERS_V6: [&str; 5] = [
+    "retries",
+    "retry_count",
+    "retry-count",
+    "x-exception-stacktrace",
+    "x-death",
+];
+
+impl Content {
+    /// Adds the header of a delivery, if a consumer could publish the message again with a dedup id.
+    #[inline]
+    pub(crate) fn add_origin(&mut self, leased: &Leased) {
+        if let Some(dedup_id) = self.delivered_dedup_id() {
+            let header = Origin::of(leased, self.origin(dedup_id)).to_header(dedup_id);
+            self.headers.insert(DEDUP_ORIGIN_HEADER.to_owned(), header);
+        }
+    }
+
+    /// The marks that follow from the headers, added to those that a gateway has given.
+    pub(super) fn dedup_marks(&self, given: DedupMarks) -> DedupMarks {
+        let has = |name| self.header(name).is_some();
+        DedupMarks {
+            is_of_plugin: self.is_of_amqp() && has(DEDUPLICATION_HEADER) && !has(DEDUP_ID_HEADER),
+            origin: self.origin(&self.dedup_id),
+            ..given
+        }
+    }
+
+    /// The dedup id of an AMQP consumer's retry under machine version 6, which ignores marks. A node of release 0.6.0 may have
+    /// delivered the message without an origin, so the framework's headers make the id one of its own.
+    pub(super) fn dedup_id_of_retry_v6(&self) -> Option<String> {
+        let is_counted = |name: &str| name != "retries" || self.headers.contains_key("task");
+        let counts = RETRY_HEADERS_V6.into_iter().filter(|name| is_counted(name));
+        let mut attempt = Vec::from_iter(counts.filter_map(|name| self.header(name).filter(|it| *it != "0")));
+        if attempt.is_empty() || !self.is_of_amqp() {
+            return None;
+        }
+        attempt.extend(self.header("id").into_iter().chain([&*self.dedup_id]));
+        let suffix = format!("{ATTEMPT_SEPARATOR}{:x}", xxh3_64(attempt.join(",").as_bytes()));
+        let end = self.dedup_id.floor_char_boundary(LABEL_BYTES_MAX - suffix.len());
+        Some([&self.dedup_id[..end], &suffix].concat())
+    }
+
+    /// A replayed or imported message has its id only in a header, and a retry that release 0.6.0 has stored has a longer one.
+    #[inline]
+    fn delivered_dedup_id(&self) -> Option<&str> {
+        let stored = Some(&*self.dedup_id).filter(|id| !id.is_empty());
+        if !self.is_of_amqp() || stored.is_some_and(|id| !id.contains(ATTEMPT_SEPARATOR)) {
+            return stored;
+        }
+        (self.header(DEDUP_ID_HEADER)).or_else(|| self.header(DEDUPLICATION_HEADER))
+    }
+
+    fn origin(&self, dedup_id: &str) -> Option<Origin> {
+        Origin::from_header(self.header(DEDUP_ORIGIN_HEADER)?, dedup_id)
+    }
+
+    fn header(&self, name: &str) -> Option<&str> {
+        (self.headers.get(name).map(String::as_str)).filter(|value| !value.is_empty())
+    }
+
+    fn is_of_amqp(&self) -> bool {
+        !self.amqp_properties.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    fn of_amqp(headers: &[(&str, &str)]) -> Content {
+        let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+        Content {
+            dedup_id: "order-1".to_owned(),
+            headers: headers.iter().map(owned).collect(),
+            amqp_properties: Bytes::from_static(&[0, 0]),
+            ..Content::default()
+        }
+    }
+
+    #[test]
+    fn only_the_header_of_the_plugin_makes_a_key_of_the_plugin() {
+        let is_of_plugin = |headers| of_amqp(headers).dedup_marks(DedupMarks::default()).is_of_plugin;
+        assert!(is_of_plugin(&[(DEDUPLICATION_HEADER, "order-1")]));
+        assert!(!is_of_plugin(&[
+            (DEDUPLICATION_HEADER, "a"),
+            (DEDUP_ID_HEADER, "order-1")
+        ]));
+    }
+
+    #[test]
+    fn under_version_6_each_attempt_of_a_framework_has_an_id_of_its_own() {
+        let of_celery = |retries| {
+            of_amqp(&[("task", "mail"), ("id", "5b0e"), ("retries", retries)]).dedup_id_of_retry_v6()
+        };
+        assert_eq!(of_celery("0"), None);
+        assert!(of_celery("1").is_some() && of_celery("1") != of_celery("2"));
+        assert_eq!(of_amqp(&[("retries", "3")]).dedup_id_of_retry_v6(), None);
+        assert!(of_amqp(&[("retry_count", "1")]).dedup_id_of_retry_v6().is_some());
+    }
+}
