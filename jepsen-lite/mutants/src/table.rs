@@ -466,6 +466,12 @@ pub const MUTANTS: &[Mutant] = &[
         hunts: &[MIXED],
     },
     Mutant {
+        name: "older-replaces-newer",
+        does: "lets a retry or a delayed message replace a newer one, or follow it",
+        breaks: &["I53"],
+        hunts: &[MIXED],
+    },
+    Mutant {
         name: "offset-passes-unacked",
         does: "stores the offset after the messages that were read, whether or not they are acked",
         breaks: &["I54"],

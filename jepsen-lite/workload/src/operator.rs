@@ -46,14 +46,14 @@ impl Operator {
         &self.client
     }
 
-    /// Ensures that a queue exists with these settings, and that those that are not given are the defaults. Returns
-    /// whether it was created.
+    /// Ensures that a queue exists with these settings, and that those that are not given are the defaults. It has no
+    /// backoff, which would outlast a run. Returns whether it was created.
     ///
     /// # Errors
     ///
     /// Those of the client.
     pub async fn declare(&self, queue: &str, settings: Settings) -> Result<bool> {
-        let mut declare = self.client.declare_queue(queue);
+        let mut declare = self.client.declare_queue(queue).backoff_initial(Duration::ZERO);
         if let Some(count) = settings.deliveries_max {
             declare = declare.max_deliveries(count);
         }

@@ -111,6 +111,14 @@ features! {
     LinkCredit "link_credit",
     /// Two users who race for the names of readers.
     ReaderOwners "reader_owners",
+    /// A TTL queue through which some messages reach the queue that replaces.
+    DelayQueues "delay_queues",
+    /// A queue that is bound beside the one that replaces, and must get every message.
+    KeyFanOut "key_fan_out",
+    /// Workers of the queue that replaces, which retry a message by publishing it again.
+    Republishes "republishes",
+    /// Resets of the stored offset that readers share.
+    ReaderResets "reader_resets",
 }
 
 impl Feature {

@@ -1,6 +1,6 @@
 //! I54: readers of the stream take turns with one name, and its stored offset never passes a message that none has acked.
 //!
-//! Two readers speak AMQP, and ack out of order. One is native, and looks at the stored offset between its turns.
+//! Two readers speak AMQP, and ack out of order. One is native, and between its turns looks at the stored offset, and may reset it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,10 +27,27 @@ const PREFETCH: u16 = 8;
 /// What the readers have acked, and what the broker has stored.
 #[derive(Debug, Default)]
 pub(super) struct Acks {
-    /// By offset: when a reader first sent its ack.
-    sent_at: BTreeMap<u64, Instant>,
-    /// The stored offsets that were seen, each with the time of the response.
-    stored: Vec<(Instant, u64)>,
+    /// By offset: when readers sent its ack.
+    sent_at: BTreeMap<u64, Vec<Instant>>,
+    stored: Vec<Seen>,
+    resets: Resets,
+}
+
+/// The resets so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Resets {
+    /// When the last confirmed one was sent. Only later acks count toward the stored offset.
+    last_sent_at: Option<Instant>,
+    /// One has an unknown outcome, and may still take effect.
+    has_unknown: bool,
+}
+
+/// A stored offset, with the time of the response and the resets before it.
+#[derive(Clone, Copy, Debug)]
+struct Seen {
+    offset: u64,
+    at: Instant,
+    resets: Resets,
 }
 
 impl Mixed {
@@ -47,6 +64,11 @@ impl Mixed {
             if place == 0 {
                 drop(timeout_at(until, Box::pin(self.read_natively(&client))).await);
                 drop(self.note_stored_offset(&client).await);
+                if self.uses(Feature::ReaderResets, 0.4, &mut rng) {
+                    self.reset_offset(&client).await;
+                    me.rest(Duration::from_millis(rng.random_range(0..400))).await;
+                    drop(self.note_stored_offset(&client).await);
+                }
             } else if let Some(connection) = connect(&me, node).await {
                 let turn = self.read_over_amqp(connection, until, &mut rng);
                 drop(timeout_at(until + CALL_LIMIT, Box::pin(turn)).await);
@@ -61,21 +83,29 @@ impl Mixed {
         self.note_stored_offset(client).await?;
         let read = client.read_stream(STREAM).from(StreamStart::First);
         let (mut reader, mut violations) = (read.until_end().open().await?, Vec::new());
-        let Acks { sent_at, stored } = std::mem::take(&mut self.shared().acks);
-        if !stored.is_sorted_by_key(|(_, offset)| *offset) {
-            violations.push("the stored offset went back".to_owned());
+        let Acks { sent_at, stored, .. } = std::mem::take(&mut self.shared().acks);
+        let goes_back = |[one, next]: &[Seen; 2]| {
+            next.offset < one.offset && one.resets == next.resets && !next.resets.has_unknown
+        };
+        if stored.array_windows().any(goes_back) {
+            violations.push("the stored offset went back without a reset".to_owned());
         }
         while let Some(item) = reader.next().await {
             let StreamItem::Message(message) = item? else {
                 continue;
             };
-            let (offset, acked_at) = (message.offset, sent_at.get(&message.offset));
-            match stored.iter().find(|(_, stored)| *stored > offset) {
-                Some((at, _)) if acked_at.is_some_and(|acked_at| acked_at <= at) => {}
-                Some((_, stored)) => violations.push(format!(
-                    "offset {stored} was stored before offset {offset} was acked"
-                )),
-                None => violations.push(format!("the last reader's ack of offset {offset} was not stored")),
+            let offset = message.offset;
+            let is_acked_for = |seen: &Seen| {
+                let mut acks = sent_at.get(&offset).into_iter().flatten();
+                acks.any(|at| seen.resets.last_sent_at <= Some(*at) && *at <= seen.at)
+            };
+            if let Some(seen) = (stored.iter()).find(|seen| seen.offset > offset && !is_acked_for(seen)) {
+                violations.push(format!(
+                    "offset {} was stored before offset {offset} was acked",
+                    seen.offset
+                ));
+            } else if stored.last().is_none_or(|last| last.offset <= offset) {
+                violations.push(format!("the last reader's ack of offset {offset} was not stored"));
             }
         }
         Ok(violations)
@@ -141,19 +171,34 @@ impl Mixed {
         }
     }
 
+    async fn reset_offset(&self, client: &Client) {
+        let sent_at = Instant::now();
+        match client.reset_reader(STREAM, NAME, StreamStart::First).await {
+            Ok(_) => self.shared().acks.resets.last_sent_at = Some(sent_at),
+            Err(error) => self.shared().acks.resets.has_unknown |= error.may_have_applied(),
+        }
+    }
+
     fn note_ack(&self, offset: u64) {
-        self.shared()
+        let mut shared = self.shared();
+        shared
             .acks
             .sent_at
             .entry(offset)
-            .or_insert_with(Instant::now);
+            .or_default()
+            .push(Instant::now());
     }
 
     async fn note_stored_offset(&self, client: &Client) -> Result<()> {
         let readers = client.stream_info(STREAM).await?.named_readers;
+        let acks = &mut self.shared().acks;
+        let (at, resets) = (Instant::now(), acks.resets);
         let own = readers.iter().filter(|reader| reader.name == NAME);
-        let seen = own.map(|reader| (Instant::now(), reader.offset));
-        self.shared().acks.stored.extend(seen);
+        (acks.stored).extend(own.map(|reader| Seen {
+            offset: reader.offset,
+            at,
+            resets,
+        }));
         Ok(())
     }
 }

@@ -210,7 +210,9 @@ impl<'a> Admin<'a> {
         };
         if queue.name == TASKS {
             let asked = operation(self.me, queue.name, Act::Define(queue.definition.clone()));
-            let settings = setting_values(queue.rows.iter().map(|row| row.settings));
+            // The default backoff would outlast a run.
+            let of_rows = queue.rows.iter().map(|row| row.settings);
+            let settings = setting_values([r#"{"backoff_initial_ms":0}"#].into_iter().chain(of_rows));
             let target = dead_letters
                 .and_then(|route| route.key.clone())
                 .unwrap_or_default();

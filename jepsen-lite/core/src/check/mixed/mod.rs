@@ -183,7 +183,12 @@ impl<'a> Mixed<'a> {
                 }
                 for target in targets {
                     let arrived = self.ledger.account(subject, target);
-                    if !arrived.is_some_and(|account| account.arrived_from.contains(&queue)) {
+                    // A target that has the message from another attempt drops this one.
+                    let may_be_duplicate =
+                        self.may_pass_duplicate_on(subject, queue) && !exit.to.iter().any(|to| to == target);
+                    if !arrived
+                        .is_some_and(|account| may_be_duplicate || account.arrived_from.contains(&queue))
+                    {
                         finding.add(format!(
                             "{subject} left {queue} for {:?}, and did not arrive in {target}",
                             exit.to
@@ -219,7 +224,29 @@ impl<'a> Mixed<'a> {
             .then(|| self.topology.queues(&route.exchange, &trip, Certainty::Surely))
     }
 
-    /// A queue takes a message once for each attempt that was not refused, and only once with a dedup id.
+    /// Whether a message with a dedup id was sent several times, and may wait in a queue until it expires into another.
+    fn may_pass_duplicate_on(&self, subject: Subject, queue: &str) -> bool {
+        let Subject::Key(key) = subject else {
+            return false;
+        };
+        let attempts = &self.attempts[&key];
+        attempts.len() > 1
+            && attempts[0].dedup_id.is_some()
+            && (self.permits(queue, Permit::Expire) || attempts[0].ttl_ms.is_some())
+            && self.has_dead_letter_target(queue)
+    }
+
+    fn has_dead_letter_target(&self, queue: &str) -> bool {
+        matches!(
+            self.topology.definition(queue),
+            Some(Definition::Queue {
+                dead_letters: Some(_)
+            })
+        )
+    }
+
+    /// A queue takes a message once for each attempt that was not refused, and only once with a dedup id. One that may pass
+    /// duplicates on takes them, and does not deliver them.
     #[must_use]
     pub fn publishes_are_enqueued_once(&self) -> Checked {
         let mut finding = Finding::new("a publish is enqueued once");
@@ -247,7 +274,15 @@ impl<'a> Mixed<'a> {
                 };
                 let is_exempt = count > 0
                     && (self.permits(queue, Permit::Repeat) || queue.starts_with(DELAY_QUEUE_PREFIX));
-                if account.published.len() > allowed && !is_exempt {
+                let taken = match self.may_pass_duplicate_on(Subject::Key(*key), queue)
+                    && account.published.len() <= count
+                {
+                    true => account
+                        .exit_count("acked")
+                        .saturating_sub(account.arrived_from.len()),
+                    false => account.published.len(),
+                };
+                if taken > allowed && !is_exempt {
                     let ids = Vec::from_iter(account.published.iter().map(ToString::to_string));
                     let outcomes = Vec::from_iter(attempts.iter().map(|publish| &publish.outcome));
                     finding.add(format!(
@@ -361,12 +396,7 @@ impl<'a> Mixed<'a> {
         for (subject, queue, account) in self.ledger.accounts() {
             let Subject::Key(key) = subject else { continue };
             let settled = self.settled.get(&(key, queue));
-            let has_dead_letter_target = matches!(
-                self.topology.definition(queue),
-                Some(Definition::Queue {
-                    dead_letters: Some(_)
-                })
-            );
+            let has_dead_letter_target = self.has_dead_letter_target(queue);
             let may_expire = self.permits(queue, Permit::Expire) || self.attempts[&key][0].ttl_ms.is_some();
             let may_drop =
                 self.permits(queue, Permit::Drop) || settled.is_some_and(|settled| settled.is_rejected);
@@ -378,7 +408,9 @@ impl<'a> Mixed<'a> {
                             || account.exit_count("acked") <= settled.map_or(0, |settled| settled.ack_count)
                     }
                     "expired" => may_expire && !has_dead_letter_target,
-                    "dropped" => may_drop && !has_dead_letter_target,
+                    "dropped" => {
+                        may_drop && !has_dead_letter_target || self.may_pass_duplicate_on(subject, queue)
+                    }
                     "deleted" => self.permits(queue, Permit::Delete) || self.topology.may_be_deleted(queue),
                     _ => !exit.to.is_empty(),
                 };
