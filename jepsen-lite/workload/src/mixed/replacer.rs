@@ -107,7 +107,8 @@ impl Mixed {
                     let mut shared = self.shared();
                     let version = shared.versions.get(id, number);
                     version.is_confirmed = true;
-                    version.is_missing_in_log = is_routed && self.has(Feature::KeyFanOut);
+                    // The copy of a version with a TTL expires there.
+                    version.is_missing_in_log = is_routed && queue == QUEUE && self.has(Feature::KeyFanOut);
                     version.arrived_at = version.arrived_at.or((queue == QUEUE).then(Instant::now));
                 }
                 Err(error) if error.may_have_applied() => ids[place] += IDS,

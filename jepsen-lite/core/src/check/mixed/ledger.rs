@@ -33,6 +33,8 @@ pub(super) struct Account<'a> {
     /// The queues from which it has arrived.
     pub(super) arrived_from: Vec<&'a str>,
     pub(super) exits: Vec<&'a Change>,
+    /// It has reached the queue as a cancel, which does not enter it.
+    pub(super) has_cancelled: bool,
 }
 
 impl<'a> Ledger<'a> {
@@ -55,7 +57,9 @@ impl<'a> Ledger<'a> {
                 let change = event.change.as_str();
                 let is_of_move = change == "arrived" && event.from == event.queue
                     || change == "moved" && event.to.is_empty();
-                if is_of_move || !(["published", "arrived"].contains(&change) || EXITS.contains(&change)) {
+                if is_of_move
+                    || !(["published", "arrived", "cancel"].contains(&change) || EXITS.contains(&change))
+                {
                     continue;
                 }
                 let id = event.client_id.0.unwrap_or(event.message.in_shard(shard));
@@ -68,6 +72,7 @@ impl<'a> Ledger<'a> {
                 match change {
                     "published" => account.published.push(id),
                     "arrived" => account.arrived_from.push(&event.from),
+                    "cancel" => account.has_cancelled = true,
                     _ => account.exits.push(event),
                 }
             }

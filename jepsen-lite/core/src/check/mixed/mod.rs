@@ -186,9 +186,9 @@ impl<'a> Mixed<'a> {
                     // A target that has the message from another attempt drops this one.
                     let may_be_duplicate =
                         self.may_pass_duplicate_on(subject, queue) && !exit.to.iter().any(|to| to == target);
-                    if !arrived
-                        .is_some_and(|account| may_be_duplicate || account.arrived_from.contains(&queue))
-                    {
+                    if !arrived.is_some_and(|account| {
+                        may_be_duplicate || account.has_cancelled || account.arrived_from.contains(&queue)
+                    }) {
                         finding.add(format!(
                             "{subject} left {queue} for {:?}, and did not arrive in {target}",
                             exit.to
