@@ -23,7 +23,7 @@ use crate::legacy::OldRule;
 use crate::limits;
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
-use crate::outcome::{Outcome, Rejection, RemovalReason, Reply};
+use crate::outcome::{Outcome, Rejection, Reply};
 use crate::placement::PARTITION_BITS;
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
 
@@ -322,7 +322,7 @@ impl StateMachine {
     }
 
     /// The first message that can be leased. Expired messages ahead of it are removed here if their deadline has not
-    /// been processed yet, and so are duplicates that were to be passed on. If they exceed the limit of one entry, nothing is
+    /// been processed yet, and duplicates in transit are withheld. If they exceed the limit of one entry, nothing is
     /// leased until a later entry removes the rest.
     fn first_ready(&mut self, queue: QueueId, allowed: Allowed) -> Option<u64> {
         loop {
@@ -340,7 +340,7 @@ impl StateMachine {
             self.ended_early += 1;
             match is_expired {
                 true => self.expire(queue, position),
-                false => self.remove(queue, position, RemovalReason::Dropped),
+                false => self.withhold_duplicate(queue, position),
             }
         }
     }

@@ -66,7 +66,7 @@ impl StateMachine {
                 match stays {
                     true => self.die(queue, position, DeadReason::Rejected, false),
                     false => {
-                        self.dead_letter(queue, position, DeadReason::Rejected, &mut Evictions::default())
+                        self.dead_letter(queue, position, DeadReason::Rejected, &mut Evictions::default());
                     }
                 }
             }

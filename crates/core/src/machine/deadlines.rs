@@ -18,7 +18,7 @@ pub(crate) enum Due {
     Orphan { session: SessionId },
     /// A queue's dead-letter backlog is retried.
     Backlog { queue: QueueId },
-    /// All ids in a queue's deduplication window have expired.
+    /// All ids in a queue's deduplication window have expired, or a key that it remembers has.
     QueueWindow { queue: QueueId },
     /// All ids in an exchange's deduplication window have expired.
     ExchangeWindow { exchange: ExchangeId },

@@ -615,9 +615,7 @@ impl StateMachine {
                 Some(Due::MovedConsumers { queue }) => self.stop_awaiting_consumers(queue),
                 Some(Due::Queue { queue }) => self.queue_due(queue),
                 Some(Due::Backlog { queue }) => self.retry_backlog(queue),
-                Some(Due::QueueWindow { queue }) => {
-                    self.change_queue_window(queue, |queue| queue.dedup.forget_some());
-                }
+                Some(Due::QueueWindow { queue }) => self.sweep_queue_window(queue),
                 Some(Due::ExchangeWindow { exchange }) => {
                     self.change_exchange_window(exchange, |exchange| exchange.dedup.forget_some());
                 }

@@ -21,7 +21,7 @@ use crate::legacy::OldRule;
 use crate::limits::CLIENT_TTL;
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
-use crate::message::dedup::Window;
+use crate::message::dedup::{NewestByKey, Window};
 use crate::outcome::Rejection;
 use crate::queue::capacity::Reservations;
 use crate::queue::{Garbage, Queue, Totals};
@@ -305,11 +305,15 @@ impl StateMachine {
     pub(super) fn discard_messages(&mut self, id: QueueId) {
         self.defer_delete_of_moved(id);
         self.discard_stream(id);
-        let mut window = Window::default();
-        self.change_queue_window(id, |queue| window = std::mem::take(&mut queue.dedup));
+        let (mut window, mut newest) = (Window::default(), NewestByKey::default());
+        self.change_queue_window(id, |queue| {
+            (window, newest) = (
+                std::mem::take(&mut queue.dedup),
+                std::mem::take(&mut queue.newest),
+            );
+        });
         self.garbage
             .extend((window.ids() > 0).then(|| Box::new(window) as Garbage));
-        let newest = std::mem::take(&mut self.existing_queue_mut(id).newest);
         self.garbage
             .extend((newest.len() > 0).then(|| Box::new(newest) as Garbage));
         self.ttl_extensions.remove(&id);

@@ -32,9 +32,18 @@ impl Settings {
         }
     }
 
-    /// The settings that an update names are no longer implied.
+    /// The settings that an update names are no longer implied. A limit on ready messages that no AMQP argument has set rejects.
     pub(crate) fn adopt_named(&mut self, patch: &SettingsPatch) {
         self.has_implied_overflow.take_if(|()| patch.overflow.is_some());
+        let sets_limit = patch
+            .ready_max
+            .flatten()
+            .or(patch.ready_bytes_max.flatten())
+            .is_some()
+            && !self.arguments.keys().any(|name| name.starts_with("x-max-length"));
+        if self.has_implied_overflow.take_if(|()| sets_limit).is_some() {
+            self.overflow = Overflow::Reject;
+        }
         self.has_implied_backoff
             .take_if(|()| patch.backoff_initial.is_some());
     }

@@ -204,9 +204,10 @@ impl Queue {
         }
     }
 
-    /// The time by which all its dedup ids have expired, if it has any.
+    /// The time by which all its dedup ids have expired, or a remembered key has, whichever is first.
     pub(crate) fn window_end(&self) -> Option<Timestamp> {
-        self.dedup.end(self.head.settings.dedup())
+        let of_ids = self.dedup.end(self.head.settings.dedup());
+        of_ids.into_iter().chain(self.oldest_key_end()).min()
     }
 
     /// The number of a turn behind all others of the same priority.

@@ -20,7 +20,7 @@ use quorate_core::recovery::index_after;
 use quorate_core::stream::{Chunk, Extent, KeptMessage, Pack, Run, Start, encode_block};
 use quorate_core::{Applied, MachineVersion};
 
-use crate::log::{Log, message, patch, queue};
+use crate::log::{Log, attach, message, patch, queue};
 use crate::queue_rules::policies::policy;
 use crate::support;
 
@@ -255,6 +255,7 @@ fn a_history_that_was_empty_in_the_backup_begins_above_the_lost_one() {
     let mut log = Log::new();
     log.declare("jobs", with_history());
     log.recover(RECOVERED_AT);
+    log.run(attach());
     log.append("jobs", 1, 0);
     log.ack("jobs", 1);
     assert!(log.extent("jobs").first_offset > 1 << 40);

@@ -137,9 +137,15 @@ pub(super) fn combine<'a, P: Patch>(
     for policy in policies {
         let is_main = policy.id == main.id;
         let by_rabbitmq_keys = Vec::from_iter(policy.rabbitmq_keys().flatten().copied());
+        // Its TTL or its limits would drop the messages that it meant to dead-letter or to reject.
+        let loses_guard = ["dead_letter_exchange", "overflow"]
+            .iter()
+            .any(|it| by_rabbitmq_keys.contains(it));
+        let is_of_rabbitmq = |name| RABBITMQ_KEYS.iter().any(|(_, settings)| settings.contains(&name));
         let mut names = P::of(policy).given();
         names.retain(|name| {
-            let is_displaced = !is_main && by_rabbitmq_keys.contains(name);
+            let is_displaced =
+                !is_main && (by_rabbitmq_keys.contains(name) || loses_guard && is_of_rabbitmq(*name));
             !is_displaced && !decided.contains(name) && !policy.leaves_to_others(name)
         });
         patch.take(P::of(policy), &names);
@@ -173,7 +179,8 @@ impl Policy {
         let ends = self.definition.match_indices(r#"":"#);
         ends.filter_map(|(end, _)| {
             let (before, after) = self.definition.split_at(end);
-            let (_, key) = before.rsplit_once('"')?;
+            let is_nested = before.matches('{').count() > before.matches('}').count() + 1;
+            let (_, key) = before.rsplit_once('"').filter(|_| !is_nested)?;
             let (_, settings) = RABBITMQ_KEYS.iter().find(|(known, _)| *known == key)?;
             (key != "overflow" || !after.starts_with(r#"":"reject""#)).then_some(*settings)
         })

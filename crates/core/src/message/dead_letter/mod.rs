@@ -89,7 +89,7 @@ enum Blocked {
     Unread,
     /// Its route names a target that this shard does not have, and the root has not been asked for it.
     Unlocated,
-    /// It comes from a delay, and is a duplicate in all its targets.
+    /// It is a duplicate in its queue, and also in all its targets or of a message that a worker has taken.
     Duplicate,
     ForGood,
 }
@@ -205,6 +205,9 @@ impl StateMachine {
         evictions: &Evictions,
     ) -> Result<DeadLetterRoute, Blocked> {
         let (mut routed, letter) = (Routed::default(), self.record(queue, position));
+        if self.repeats_consumed(queue, letter) {
+            return Err(Blocked::Duplicate);
+        }
         let found = self.route_letter(queue, letter, fields.as_deref(), reason, &mut routed);
         if !self.rules.has(OldRule::LetterRoutingUncounted) {
             self.copies += routed.steps / STEPS_PER_COPY;
@@ -235,7 +238,7 @@ impl StateMachine {
         }
         if queues.is_empty() {
             check_absent(&missing, locations)?;
-            return Err(match has_targets && !self.rules.has(OldRule::DedupOnTheWay) {
+            return Err(match has_targets && letter.is_duplicate_in_transit() {
                 true => Blocked::Duplicate,
                 false => Blocked::ForGood,
             });

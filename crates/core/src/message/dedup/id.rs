@@ -30,7 +30,7 @@ pub struct DedupMarks {
     pub request: Option<u64>,
     /// A digest of the body, if only a message with the same id and the same body is a duplicate.
     pub body: Option<u64>,
-    /// Set if a consumer has published the message again.
+    /// Set if the message is older than its publish.
     pub origin: Option<Origin>,
 }
 
@@ -38,7 +38,7 @@ pub struct DedupMarks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     first_publish: FirstPublish,
-    /// A digest of the delivered copy. A redelivery has the same one.
+    /// A digest of the delivered copy. A redelivery has the same one. Zero = the origin gives only an age.
     copy: u64,
 }
 
@@ -73,6 +73,12 @@ impl DedupMarks {
     pub fn with_body(self, body: Option<&[u8]>) -> Self {
         let body = body.map(xxh3_64);
         Self { body, ..self }
+    }
+
+    /// Whether a consumer has published the message again.
+    #[must_use]
+    pub fn is_retry(self) -> bool {
+        self.origin.is_some_and(|origin| origin.copy != 0)
     }
 
     /// Appends the marks to a dedup id, if there are any.
@@ -110,6 +116,16 @@ impl Origin {
         Self {
             first_publish: own.or_earlier(inherited),
             copy: xxh3_64(&copy),
+        }
+    }
+
+    /// The origin of a message that the broker publishes late, or again. `at` is cluster time.
+    #[must_use]
+    pub fn of_age(at: Timestamp, message: MessageId) -> Self {
+        let first_publish = FirstPublish::new(at, message);
+        Self {
+            first_publish,
+            copy: 0,
         }
     }
 
@@ -194,7 +210,7 @@ impl<'a> DedupId<'a> {
             DedupMarks {
                 is_of_plugin: true, ..
             } => None,
-            DedupMarks { origin: Some(_), .. } => Some(self.text),
+            marks if marks.is_retry() => Some(self.text),
             DedupMarks { request, .. } if is_key => request.map(|_| self.text),
             DedupMarks { body: Some(_), .. } => Some(self.text),
             DedupMarks { .. } => Some(self.key),

@@ -120,7 +120,8 @@ impl StateMachine {
             values: &fields.headers,
             shortened: false,
         };
-        let is_key = (queues.len() > 1 || plan.dedup_hits.exchange.is_some())
+        let may_delay = |queue: &QueueId| self.existing_queue(*queue).may_delay(message.ttl);
+        let is_key = (queues.len() > 1 || plan.dedup_hits.exchange.is_some() || queues.iter().any(may_delay))
             && self.is_key_for(queues.iter().copied(), message.ttl, &fields.routing_key, headers);
         plan.dedup_hits.keys.extend(is_key.then_some(place));
         let identity = DedupId::under(self.rules, dedup_id).identity(is_key);
@@ -197,7 +198,7 @@ impl StateMachine {
         match &settings.dedup_header {
             Some(name) if !settings.replaces() && (id.marks.is_of_plugin || has_header(name)) => {
                 // A retry is published while the message that it retries is still leased.
-                Comparison::Queued(id.marks.origin.map_or(id.key, |_| id.text))
+                Comparison::Queued(if id.marks.is_retry() { id.text } else { id.key })
             }
             _ => (id.identity(is_key || settings.replaces())).map_or(Comparison::Never, Comparison::Window),
         }

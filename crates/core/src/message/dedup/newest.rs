@@ -1,7 +1,7 @@
 //! The newest message wins: a queue that replaces removes an older message that arrives after a newer one or a cancel.
 //!
 //! A message is older if it was [first published](FirstPublish) earlier. While the newest message of a key is in the queue, its
-//! record shows that. Afterwards the queue remembers it, for its last `dedup_max_ids` keys. It also goes on remembering a key while
+//! record shows that. Afterwards the queue remembers it, for its dedup window and its last `dedup_max_ids` keys. It also goes on remembering a key while
 //! it holds a message with that key, or one is [in transit](super::transit), so no delay is too long.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +11,9 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use super::id::{DedupId, FirstPublish};
-use crate::ids::{MessageId, QueueId};
+use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::legacy::OldRule;
-use crate::limits::REPLACED_AT_ONCE_MAX;
+use crate::limits::{DEDUP_FORGOTTEN_AT_ONCE, DEDUP_SWEEP, REPLACED_AT_ONCE_MAX};
 use crate::machine::state_machine::StateMachine;
 use crate::queue::{Page, Pages, Queue, Record};
 
@@ -26,6 +26,8 @@ pub(crate) struct Newest {
     key: Arc<str>,
     pub(crate) message: MessageId,
     pub(crate) first_publish: FirstPublish,
+    /// When it was last written.
+    written_at: Timestamp,
     /// The queue may still hold older messages with the key, and delivers nothing until later entries have replaced them.
     is_replacing: bool,
 }
@@ -68,6 +70,19 @@ impl Queue {
             .find_map(|(other, message)| first_publish.is_before(other).then_some(message))
     }
 
+    /// When the key expires that it has remembered longest, rounded up as the end of a window is.
+    pub(crate) fn oldest_key_end(&self) -> Option<Timestamp> {
+        let kept_for = self.head.settings.dedup_window.max(DEDUP_SWEEP);
+        Some(
+            self.newest
+                .entries
+                .first()?
+                .written_at
+                .after(kept_for)
+                .rounded_up(DEDUP_SWEEP),
+        )
+    }
+
     /// Whether it is replacing a backlog, and can go on with that.
     pub(crate) fn has_backlog_to_replace(&self) -> bool {
         self.newest.is_replacing() && !self.is_sealed()
@@ -104,33 +119,67 @@ impl StateMachine {
         let older = queue.lookup.replaceable(&newest.key, true).find(is_older);
         match older {
             Some(position) => self.replace_at(id, position, newest.message),
-            None => self.existing_queue_mut(id).newest.write(Newest {
-                is_replacing: false,
-                ..newest
-            }),
+            None => self.write_newest(
+                id,
+                Newest {
+                    is_replacing: false,
+                    ..newest
+                },
+            ),
         }
     }
 
     /// Adds an entry, or merges it with the one of its key.
     pub(crate) fn merge_newest(&mut self, id: QueueId, mut newest: Newest) {
-        let queue = self.queues.get_mut(&id).expect("the caller saw it");
-        if let Some(known) = queue.newest.get(&newest.key) {
+        if let Some(known) = self.existing_queue(id).newest.get(&newest.key) {
             let is_replacing = newest.is_replacing || known.is_replacing;
             if newest.first_publish.is_before(known.first_publish) {
                 newest = known.clone();
             }
             newest.is_replacing = is_replacing;
         }
-        queue.newest.write(newest);
+        self.write_newest(id, newest);
         for _ in 0..EXAMINED_MAX {
+            let queue = self.existing_queue(id);
             if queue.newest.len() <= queue.head.settings.dedup_count_max as usize {
                 break;
             }
-            let oldest = queue.newest.take_oldest();
-            if queue.lookup.has_key(&oldest.key) || self.in_transit.contains(&oldest.key) {
-                queue.newest.write(oldest);
+            self.forget_oldest_key(id);
+        }
+    }
+
+    /// Removes one batch of the ids and keys of a queue that have expired.
+    pub(crate) fn sweep_queue_window(&mut self, id: QueueId) {
+        let has_ended = |end: Option<Timestamp>, now| end.is_some_and(|end| end <= now);
+        let queue = self.existing_queue(id);
+        if has_ended(queue.dedup.end(queue.head.settings.dedup()), self.now) {
+            self.change_queue_window(id, |queue| queue.dedup.forget_some());
+        }
+        for _ in 0..DEDUP_FORGOTTEN_AT_ONCE {
+            if has_ended(self.existing_queue(id).oldest_key_end(), self.now) {
+                self.forget_oldest_key(id);
             }
         }
+    }
+
+    /// A key that is still needed is written again instead.
+    fn forget_oldest_key(&mut self, id: QueueId) {
+        let queue = self.existing_queue(id);
+        let oldest = queue
+            .newest
+            .entries
+            .first()
+            .expect("the caller saw a key")
+            .clone();
+        match queue.lookup.has_key(&oldest.key) || self.in_transit.contains(&oldest.key) {
+            true => self.write_newest(id, oldest),
+            false => self.change_queue_window(id, |queue| drop(queue.newest.remove(&oldest.key))),
+        }
+    }
+
+    fn write_newest(&mut self, id: QueueId, newest: Newest) {
+        let written_at = self.now;
+        self.change_queue_window(id, |queue| queue.newest.write(Newest { written_at, ..newest }));
     }
 
     fn remember_record(&mut self, queue: QueueId, record: &Record, is_replacing: bool) {
@@ -141,6 +190,7 @@ impl StateMachine {
             key: record.shared_part_of_dedup_id(key),
             message: record.id,
             first_publish: record.first_publish(),
+            written_at: self.now,
             is_replacing,
         };
         self.merge_newest(queue, newest);
@@ -206,11 +256,6 @@ impl NewestByKey {
         self.entries.push(newest);
         let position = self.entries.last_position().expect("it was pushed just now");
         self.by_key.insert(key, position);
-    }
-
-    fn take_oldest(&mut self) -> Newest {
-        let key = self.entries.first().expect("the caller saw a key").key.clone();
-        self.remove(&key).expect("every entry is in the index")
     }
 
     fn remove(&mut self, key: &str) -> Option<Newest> {

@@ -295,7 +295,7 @@ impl StateMachine {
         let has_more = found.next().is_some();
         drop(found);
         if let Some(key) = successor.replacement_key() {
-            self.existing_queue_mut(id).newest.forget(key);
+            self.change_queue_window(id, |queue| queue.newest.forget(key));
         }
         if has_more {
             self.defer_replacing(id, successor);

@@ -2,7 +2,10 @@
 //!
 //! A message is *in transit* in the delay queue of an exchange, and in a queue that [is used as one](Queue::delays): it waits
 //! there for its TTL to end, and then goes to the dead-letter target. Such a queue may get a consumer after all. So it accepts a
-//! duplicate, passes it on when it expires, and drops it instead of delivering it.
+//! duplicate that may be none where it goes, passes it on when it expires, and never delivers it.
+//!
+//! Such a queue cannot be told from a work queue whose workers are away. So a message that is a duplicate only in its targets stays
+//! in the dead set.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +14,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::id::dedup_id_without_marks;
 use super::{Comparison, Original, PendingIds};
+use crate::command::DEFAULT_EXCHANGE;
 use crate::effect::DeadReason;
 use crate::exchange::{Headers, Keys, NO_HEADERS, Routed};
-use crate::ids::{Millis, QueueId};
+use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::legacy::OldRule;
 use crate::limits::LOOK_AHEAD_STEPS_MAX;
 use crate::machine::state_machine::StateMachine;
 use crate::message::dead_letter::Fields;
 use crate::outcome::{MessageState, RemovalReason};
-use crate::queue::{Queue, Record};
+use crate::queue::{Queue, Record, State};
 
 /// What is left to do about the dedup id of a message in transit. Persisted in snapshots and moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +53,25 @@ impl Queue {
     /// Whether a message with this TTL of its own only waits here for the dead-letter target. A queue whose messages are mostly
     /// acked is a work queue, also while it has no consumer.
     pub(super) fn delays(&self, ttl: Millis) -> bool {
-        let (settings, totals) = (&self.head.settings, &self.head.totals);
+        let totals = &self.head.totals;
+        self.may_delay(ttl) && (totals.acked <= totals.dead_lettered || self.head.settings.is_delay_queue())
+    }
+
+    /// As [`delays`](Self::delays), whatever it has acked. That decides where an id is a key, which drops no message.
+    pub(super) fn may_delay(&self, ttl: Millis) -> bool {
+        let settings = &self.head.settings;
         let expires = ttl != Millis(0) || settings.message_ttl != Millis(0);
-        let is_unconsumed = self.consumers.is_empty() && totals.acked <= totals.dead_lettered;
         settings.is_delay_queue()
-            || expires && settings.sends_dead_letters() && is_unconsumed && !settings.replaces()
+            || expires && settings.sends_dead_letters() && self.consumers.is_empty() && !settings.replaces()
+    }
+}
+
+impl Original {
+    fn is_consumed(self) -> bool {
+        matches!(
+            self.state,
+            MessageState::Leased | MessageState::Gone(RemovalReason::Acked)
+        )
     }
 }
 
@@ -62,7 +80,7 @@ impl Record {
         self.extra.as_ref()?.transit
     }
 
-    /// Whether its queue must drop it instead of delivering it.
+    /// Whether its queue must not deliver it.
     #[inline]
     pub(crate) fn is_duplicate_in_transit(&self) -> bool {
         self.transit() == Some(Transit::Duplicate)
@@ -72,11 +90,54 @@ impl Record {
 impl StateMachine {
     /// Whether a queue accepts a duplicate of this original, in order to pass it on.
     pub(super) fn passes_duplicate_on(&self, queue: QueueId, ttl: Millis, original: &Original) -> bool {
-        let is_consumed = matches!(
-            original.state,
-            MessageState::Leased | MessageState::Gone(RemovalReason::Acked)
-        );
-        !is_consumed && self.existing_queue(queue).delays(ttl) && !self.rules.has(OldRule::DedupOnTheWay)
+        let held = self.existing_queue(queue);
+        let window = |id| self.existing_queue(id).head.settings.dedup_window;
+        let is_dropped_later = || {
+            ttl == Millis(0)
+                && self
+                    .only_target(held)
+                    .is_some_and(|it| window(it) >= window(queue))
+        };
+        !original.is_consumed()
+            && held.delays(ttl)
+            && !self.rules.has(OldRule::DedupOnTheWay)
+            && !is_dropped_later()
+    }
+
+    /// The queue that gets all dead letters of this one, if its settings name it.
+    fn only_target(&self, queue: &Queue) -> Option<QueueId> {
+        let settings = &queue.head.settings;
+        let by_key = || {
+            let exchange = settings.dead_letter_exchange.as_ref();
+            let exchange = exchange.filter(|name| name.as_str() == DEFAULT_EXCHANGE)?;
+            QueueName::join(exchange.vhost(), settings.dead_letter_routing_key.as_deref()?).ok()
+        };
+        self.addressable_queue(&settings.dead_letter_queue.clone().or_else(by_key)?)
+    }
+
+    /// Takes a duplicate out of the way of a lease. A get may only be a look at a delay queue, so the duplicate then waits for its
+    /// expiry, unless it would hold up its group.
+    pub(crate) fn withhold_duplicate(&mut self, queue: QueueId, position: u64) {
+        let can_wait = self.existing_queue(queue).consumers.is_empty()
+            && self.group_name(queue, position).is_empty()
+            && self.record(queue, position).expires_at != Timestamp::NEVER;
+        match can_wait {
+            true => self.change(queue, position, |record| {
+                record.state = State::Delayed {
+                    until: record.expires_at,
+                }
+            }),
+            false => self.remove(queue, position, RemovalReason::Dropped),
+        }
+    }
+
+    /// Whether a dead letter is a duplicate of a message that a worker has taken from its queue.
+    pub(crate) fn repeats_consumed(&self, queue: QueueId, letter: &Record) -> bool {
+        let arrival = Arrival {
+            is_unchecked: letter.is_duplicate_in_transit(),
+            is_key: false,
+        };
+        (self.original_on_arrival(queue, letter, arrival)).is_some_and(Original::is_consumed)
     }
 
     /// Whether a queue remembers which of its messages are cancels, for the queues that they may reach from there.
@@ -99,11 +160,17 @@ impl StateMachine {
 
     /// Sets the state of a record with a dedup id that is about to enter a queue, if it is in transit there.
     pub(super) fn begin_transit(&self, queue: QueueId, record: &mut Record, ttl: Millis, transit: Transit) {
-        if (transit == Transit::Duplicate || self.existing_queue(queue).delays(ttl))
-            && !self.rules.has(OldRule::DedupOnTheWay)
-        {
-            record.extra_mut().transit = Some(transit);
-        }
+        let held = self.existing_queue(queue);
+        let is_checked_later = held.delays(ttl) && held.head.settings.dedup_window != Millis(0)
+            || held.head.settings.is_delay_queue();
+        let transit = match transit {
+            _ if self.rules.has(OldRule::DedupOnTheWay) => return,
+            Transit::Duplicate => transit,
+            _ if !held.may_delay(ttl) => return,
+            _ if is_checked_later => transit,
+            _ => Transit::Checked,
+        };
+        record.extra_mut().transit = Some(transit);
     }
 
     /// Whether the dedup id of a message is a key for one of its targets, or for a queue that it reaches from there after a delay.
@@ -126,7 +193,7 @@ impl StateMachine {
             if settings.replaces() {
                 return true;
             }
-            if !queue.delays(ttl) || !seen.insert(id) {
+            if !queue.may_delay(ttl) || !seen.insert(id) {
                 continue;
             }
             let own = settings.dead_letter_routing_key.as_deref().unwrap_or(routing_key);
@@ -158,7 +225,7 @@ impl StateMachine {
             Some(transit) => transit != Transit::Checked && reason == DeadReason::Expired,
             None => letter.dedup_id().is_some() && self.existing_queue(queue).head.settings.is_delay_queue(),
         };
-        let is_key = is_unchecked && targets.len() > 1 && {
+        let is_key = is_unchecked && {
             let routing_key = fields.and_then(|fields| fields.routing_key.as_deref());
             let headers = Headers {
                 values: fields.map_or(&NO_HEADERS, |fields| &fields.headers),

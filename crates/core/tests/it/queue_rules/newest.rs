@@ -6,7 +6,7 @@ use quorate_core::command::{
     Publish, SettingsPatch, Target, Verdict,
 };
 use quorate_core::effect::Leased;
-use quorate_core::ids::{MessageId, Millis};
+use quorate_core::ids::{MessageId, Millis, Timestamp};
 use quorate_core::limits::REPLACED_AT_ONCE_MAX;
 
 use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
@@ -224,7 +224,7 @@ fn a_work_queue_with_a_ttl_delivers_no_duplicate() {
     log.put("jobs", edit());
     assert_eq!(
         (log.counts("jobs").published, log.counts("jobs").duplicates),
-        (2, 1)
+        (1, 2)
     );
 }
 
@@ -331,5 +331,76 @@ fn a_backlog_is_replaced_over_several_entries_and_not_delivered_meanwhile() {
             assert_eq!(log.get("reindex"), None);
         }
         assert_eq!(log.drain("reindex"), [newest]);
+    }
+}
+
+#[test]
+fn letters_of_two_queues_that_share_an_id_are_both_kept() {
+    let mut log = Log::new();
+    log.declare("failed", patch!());
+    for name in ["mail", "billing"] {
+        log.declare(name, delaying(100, "failed"));
+        log.put(name, edit());
+    }
+    log.pass(100);
+    assert_eq!((log.drain("failed").len(), log.counts("billing").dead), (1, 1));
+}
+
+#[test]
+fn a_look_at_a_ttl_queue_drops_nothing_and_a_worker_gets_no_duplicate() {
+    for (verdict, arrived) in [(Verdict::Release, 1), (Verdict::Ack, 0)] {
+        let mut log = Log::new();
+        log.run(declare_exchange("out", ExchangeSettingsPatch::default()));
+        log.declare(
+            "wait",
+            patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("out"))),
+        );
+        for name in ["mail", "billing"] {
+            log.declare(name, patch!());
+            log.run(Command::Bind(binding("out", name, name)));
+            let mut message = edit();
+            name.clone_into(&mut message.routing_fields.get_or_insert_default().routing_key);
+            log.put("wait", message);
+        }
+        let leases = Vec::from_iter(std::iter::from_fn(|| log.get("wait")));
+        assert_eq!(leases.len(), 1);
+        log.settle(&leases, &verdict);
+        log.pass(100);
+        assert_eq!(log.drain("billing").len(), arrived);
+    }
+}
+
+#[test]
+fn an_ack_in_a_ttl_queue_does_not_make_keys_duplicates() {
+    let mut log = Log::new();
+    log.declare("reindex", replacing());
+    log.declare("wait", delaying(100, "reindex"));
+    log.publish("wait", &[0]);
+    log.drain("wait");
+    log.put("wait", edit());
+    let newest = log.put("wait", edit());
+    log.pass(100);
+    assert_eq!(log.drain("reindex"), [newest]);
+}
+
+#[test]
+fn a_key_is_forgotten_after_the_dedup_window() {
+    for (waited, delivered) in [(290_000, 0), (320_000, 1)] {
+        let mut log = Log::new();
+        log.declare("reindex", replacing());
+        log.put("reindex", cancel());
+        log.pass(waited);
+        let origin = Some(Origin::of_age(Timestamp(1), MessageId { index: 0, number: 0 }));
+        log.put(
+            "reindex",
+            keyed(
+                KEY,
+                DedupMarks {
+                    origin,
+                    ..DedupMarks::default()
+                },
+            ),
+        );
+        assert_eq!(log.drain("reindex").len(), delivered);
     }
 }

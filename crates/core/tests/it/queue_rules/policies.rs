@@ -304,3 +304,22 @@ fn the_higher_policy_chooses_the_dead_letter_target() {
         (&Some(queue("parked")), &None)
     );
 }
+
+#[test]
+fn a_ttl_does_not_outlive_the_dead_letter_exchange_of_its_policy() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    log.set(defined(
+        "lower",
+        0,
+        r#"{"dead-letter-exchange":"failures","message_ttl_ms":9}"#,
+        patch!(dead_letter_exchange: Some(exchange("failures")), message_ttl: Millis(9)),
+    ));
+    for (definition, ttl) in [
+        (r#"{"group_weights":{"expires":2}}"#, 9),
+        (r#"{"max-length":5}"#, 0),
+    ] {
+        log.set(defined("higher", 1, definition, patch!()));
+        assert_eq!(log.settings("jobs").message_ttl.0, ttl, "{definition}");
+    }
+}

@@ -4,7 +4,6 @@ use quorate_core::command::{Command, Publish, SettingsPatch, Settlement, Verdict
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueId};
 use quorate_core::limits::{PUBLISH_MESSAGES_MAX, TRANSACTION_MESSAGES_MAX};
-use quorate_core::outcome::Rejection;
 
 use crate::log::{Log, message, patch, queue, subscribe};
 

@@ -87,6 +87,9 @@ impl Model {
 
     pub(super) fn fate(&mut self, i: usize, reason: DeadReason, evicting: &[QueueId]) -> Fate {
         let message = self.messages[i].clone();
+        if self.repeats_consumed(&message) {
+            return Fate::Duplicate;
+        }
         let settings = self.queues[self.by_id(message.queue)].settings.clone();
         let found = match (settings.dead_letter_queue, settings.dead_letter_exchange) {
             (None, None) => return Fate::Blocked,
@@ -122,10 +125,13 @@ impl Model {
             headers: message.headers.clone(),
             ..RoutingFields::default()
         };
-        let is_key = is_unchecked.then(|| targets.len() > 1 && self.is_key_for(&targets, false, &fields));
+        let is_key = is_unchecked.then(|| self.is_key_for(&targets, false, &fields));
         targets.retain(|target| is_key.is_none_or(|is_key| !self.drops_arrival(*target, &message, is_key)));
         if targets.is_empty() {
-            return Fate::Duplicate;
+            return match message.transit {
+                Some(Transit::Duplicate) => Fate::Duplicate,
+                _ => Fate::Blocked,
+            };
         }
         let too_small = |target: &QueueId| {
             let most = self.queues[self.by_id(*target)].settings.bytes_max;

@@ -142,7 +142,7 @@ impl Model {
         let (fields, has_ttl) = (message.routing_fields.as_deref().unwrap(), message.ttl.0 > 0);
         let mut exchange =
             (windows.exchanges.iter_mut()).find(|(name, window)| exchange == Some(name) && window.time > 0);
-        let is_key = (route.len() > 1 || exchange.is_some()) && self.is_key_for(route, has_ttl, fields);
+        let is_key = self.is_key_for(route, has_ttl, fields);
         windows.keys.extend(is_key.then_some(number));
         if let Some(((_, window), id)) = exchange.as_mut().zip(marks.identity(is_key))
             && let Some(known) = window.find(id, self.now)
@@ -197,8 +197,22 @@ impl Model {
 
     /// Whether a queue takes a duplicate, because no consumer has had the original there and both are only delayed.
     fn passes_on(&self, queue: QueueId, has_ttl: bool, original: &DedupEntry) -> bool {
-        let consumed = [MessageState::Leased, MessageState::Gone(RemovalReason::Acked)];
-        self.delays(queue, has_ttl) && !consumed.contains(&self.state_of(original))
+        let settings = &self.queues[self.by_id(queue)].settings;
+        let target = (settings.dead_letter_queue.as_ref()).and_then(|name| self.queue(name).ok());
+        let is_dropped_later =
+            !has_ttl && target.is_some_and(|q| self.queues[q].settings.dedup_window >= settings.dedup_window);
+        self.delays(queue, has_ttl) && !self.is_consumed(original) && !is_dropped_later
+    }
+
+    fn is_consumed(&self, original: &DedupEntry) -> bool {
+        [MessageState::Leased, MessageState::Gone(RemovalReason::Acked)].contains(&self.state_of(original))
+    }
+
+    /// Whether a dead letter is a duplicate of a message that a worker has taken from its queue.
+    pub(super) fn repeats_consumed(&self, letter: &Message) -> bool {
+        letter.transit == Some(Transit::Duplicate)
+            && (self.original_in(letter.queue, letter, false))
+                .is_some_and(|original| self.is_consumed(&original))
     }
 
     fn window_of(&self, queue: QueueId) -> Window {
@@ -229,7 +243,9 @@ impl Model {
             Some(false) => Transit::Unchecked,
             _ => Transit::Checked,
         };
-        letter.transit = (delays && !letter.dedup_id.is_empty()).then_some(transit);
+        letter.transit = self
+            .transit_in(queue, false, transit)
+            .filter(|_| !letter.dedup_id.is_empty());
         let id = is_key.and_then(|is_key| letter.marks.identity(is_key || self.replaces(queue)));
         if let Some(id) = id.filter(|_| transit != Transit::Duplicate) {
             let mut window = self.window_of(queue);
@@ -277,13 +293,21 @@ impl Model {
             let newest = remembered.iter().map(|r| r.at).max()?;
             Some(((newest + time.0).div_ceil(SWEEP) * SWEEP, due))
         });
-        ends.collect()
+        let of_keys = (self.queues.iter())
+            .filter_map(|it| Some((self.oldest_key_end(it.id)?, Due::QueueWindow(it.id))));
+        ends.chain(of_keys).collect()
     }
 
     pub(super) fn forget(&mut self, due: &Due) {
-        for queue in &mut self.queues {
-            if *due == Due::QueueWindow(queue.id) {
+        if let Due::QueueWindow(id) = *due {
+            let (q, now) = (self.by_id(id), self.now);
+            let queue = &mut self.queues[q];
+            let window = queue.settings.dedup_window.0;
+            if (queue.remembered.iter()).all(|it| (it.at + window).next_multiple_of(SWEEP) <= now) {
                 queue.remembered.clear();
+            }
+            while self.oldest_key_end(id).is_some_and(|end| end <= now) {
+                self.forget_oldest_key(id);
             }
         }
         for exchange in &mut self.exchanges {

@@ -1067,7 +1067,7 @@ impl Model {
     fn first_leasable(&mut self, queue: QueueId) -> Option<usize> {
         loop {
             let i = self.first_ready(queue)?;
-            if !self.drops_instead_of_leasing(i) {
+            if !self.withholds(i) {
                 return Some(i);
             }
         }
@@ -1083,7 +1083,7 @@ impl Model {
                 (self.first_ready(queue), self.next_recipient(queue, &shares))
             {
                 let next = recipient.map_or_else(|c| self.next_for(&self.consumers[c]).unwrap(), |_| i);
-                if self.drops_instead_of_leasing(next) {
+                if self.withholds(next) {
                     continue;
                 }
                 let turn = self.turn();

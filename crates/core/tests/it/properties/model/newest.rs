@@ -35,6 +35,7 @@ pub(super) enum Transit {
 pub(super) struct Newest {
     key: String,
     first_publish: (u64, MessageId),
+    written_at: u64,
 }
 
 /// The publisher's id, and the marks.
@@ -87,12 +88,25 @@ fn is_before(one: (u64, MessageId), other: (u64, MessageId)) -> bool {
 impl Model {
     /// Whether a message only waits in a queue until it expires.
     pub(super) fn delays(&self, id: QueueId, has_ttl: bool) -> bool {
-        let queue = &self.queues[self.by_id(id)];
-        (has_ttl || queue.settings.message_ttl.0 > 0)
+        let gone = &self.queues[self.by_id(id)].gone;
+        self.may_delay(id, has_ttl) && gone.acked <= gone.dead_lettered
+    }
+
+    fn may_delay(&self, id: QueueId, has_ttl: bool) -> bool {
+        (has_ttl || self.queues[self.by_id(id)].settings.message_ttl.0 > 0)
             && self.sends_dead_letters(id)
             && !self.replaces(id)
             && self.consumers.iter().all(|consumer| consumer.queue != id)
-            && queue.gone.acked <= queue.gone.dead_lettered
+    }
+
+    /// The state in which a message with a dedup id enters a queue.
+    pub(super) fn transit_in(&self, id: QueueId, has_ttl: bool, transit: Transit) -> Option<Transit> {
+        let has_window = self.queues[self.by_id(id)].settings.dedup_window.0 > 0;
+        match transit {
+            Transit::Duplicate => Some(transit),
+            _ if self.delays(id, has_ttl) && has_window => Some(transit),
+            _ => self.may_delay(id, has_ttl).then_some(Transit::Checked),
+        }
     }
 
     /// Whether one of the queues replaces, or leads to such a queue by delays.
@@ -103,7 +117,7 @@ impl Model {
             if self.replaces(queue) {
                 return true;
             }
-            if !self.delays(queue, has_ttl) || seen.contains(&queue) {
+            if !self.may_delay(queue, has_ttl) || seen.contains(&queue) {
                 continue;
             }
             seen.push(queue);
@@ -153,30 +167,49 @@ impl Model {
         };
         let known = self.queues[q].newest.iter().find(|newest| newest.key == key);
         let known = known.filter(|known| is_before(message.first_publish(), known.first_publish));
-        let newest = known.cloned().unwrap_or(Newest {
+        let newest = Newest {
             key: key.to_owned(),
-            first_publish: message.first_publish(),
-        });
+            first_publish: known.map_or(message.first_publish(), |known| known.first_publish),
+            written_at: self.now,
+        };
         self.forget_newest(queue, Some(key));
         self.queues[q].newest.push(newest);
         for _ in 0..4 {
             if self.queues[q].newest.len() > self.queues[q].settings.dedup_count_max as usize {
-                let oldest = self.queues[q].newest.remove(0);
-                let needs_it =
-                    |m: &Message| m.dedup_id == oldest.key && (m.queue == queue || m.transit.is_some());
-                if self.messages.iter().any(needs_it) {
-                    self.queues[q].newest.push(oldest);
-                }
+                self.forget_oldest_key(queue);
             }
         }
     }
 
-    /// Drops a message that is about to be leased, if its queue has taken it only to pass it on.
-    pub(super) fn drops_instead_of_leasing(&mut self, i: usize) -> bool {
-        let is_duplicate = self.messages[i].transit == Some(Transit::Duplicate);
-        if is_duplicate {
-            self.drop_message(i, quorate_core::outcome::RemovalReason::Dropped);
+    pub(super) fn oldest_key_end(&self, queue: QueueId) -> Option<u64> {
+        let queue = &self.queues[self.by_id(queue)];
+        let end = queue.newest.first()?.written_at + queue.settings.dedup_window.0.max(10_000);
+        Some(end.next_multiple_of(10_000))
+    }
+
+    pub(super) fn forget_oldest_key(&mut self, queue: QueueId) {
+        let (q, written_at) = (self.by_id(queue), self.now);
+        let oldest = self.queues[q].newest.remove(0);
+        let needs_it = |m: &Message| m.dedup_id == oldest.key && (m.queue == queue || m.transit.is_some());
+        if self.messages.iter().any(needs_it) {
+            self.queues[q].newest.push(Newest { written_at, ..oldest });
         }
-        is_duplicate
+    }
+
+    /// Sets aside or drops a message that is about to be leased, if its queue has taken it only to pass it on.
+    pub(super) fn withholds(&mut self, i: usize) -> bool {
+        let message = &self.messages[i];
+        if message.transit != Some(Transit::Duplicate) {
+            return false;
+        }
+        let has_consumer = self
+            .consumers
+            .iter()
+            .any(|consumer| consumer.queue == message.queue);
+        match has_consumer || !message.group.is_empty() || message.expires_at == u64::MAX {
+            true => self.drop_message(i, quorate_core::outcome::RemovalReason::Dropped),
+            false => self.messages[i].state = State::Delayed(message.expires_at),
+        }
+        true
     }
 }

@@ -221,14 +221,13 @@ impl Model {
             self.promised.remove(place.unwrap());
             for n in (0..routes.len()).filter(|n| routes[*n].contains(&id)) {
                 let mut message = self.new_message(id, publish, n, plan.first, plan.bytes[n]);
-                if plan.passed_on.contains(&(id, plan.first + n)) {
-                    message.transit = Some(Transit::Duplicate);
-                } else if !message.dedup_id.is_empty() && self.delays(id, publish.messages[n].ttl.0 > 0) {
-                    message.transit = Some(match plan.keys.contains(&(plan.first + n)) {
-                        true => Transit::Checked,
-                        false => Transit::Unchecked,
-                    });
-                }
+                let transit = match plan.passed_on.contains(&(id, plan.first + n)) {
+                    true => Transit::Duplicate,
+                    false if plan.keys.contains(&(plan.first + n)) => Transit::Checked,
+                    false => Transit::Unchecked,
+                };
+                let transit = self.transit_in(id, publish.messages[n].ttl.0 > 0, transit);
+                message.transit = transit.filter(|_| !message.dedup_id.is_empty());
                 let is_older = Self::is_retry(&message) && self.is_older(id, &message);
                 let is_cancel = self.replaces(id) && publish.messages[n].is_cancel();
                 if !is_cancel && !entered.contains(&message.id) {

@@ -10,6 +10,7 @@ use quorate_core::command::{Command, Settings};
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{MessageId, QueueId, QueueName};
 use quorate_core::outcome::{RemovalReason, Reply};
+use quorate_core::recovery::RECOVERED_INDEX_MIN;
 use quorate_core::stream::{KeptMessage, Pack};
 use quorate_core::{Applied, StateMachine};
 
@@ -74,6 +75,9 @@ impl Model {
             (Command::TrimStream { name, before }, Ok(reply)) => {
                 let count = self.streams.get_mut(&stream_of(name)).unwrap().trim(*before);
                 assert_eq!(*reply, Reply::Purged { count }, "I47: trimmed before {before}");
+            }
+            (Command::PurgeQueue { name, states }, Ok(_)) if states.ready && !is_version_7(broker) => {
+                self.streams.get_mut(&stream_of(name)).unwrap().units.clear();
             }
             (Command::Pack(pack), Ok(_)) => self.streams.get_mut(&pack.queue).unwrap().pack(*pack),
             _ => {}
@@ -145,6 +149,10 @@ impl Model {
             _ => false,
         };
         if enters {
+            // The first message of a history in a recovered log.
+            if stream.next_offset == 0 && broker.index() >= RECOVERED_INDEX_MIN && is_version_7(broker) {
+                stream.next_offset = broker.index() * 128;
+            }
             let (content, published_at) = self.published[&event.message].clone();
             stream.append(Message {
                 offset: stream.next_offset,
@@ -157,6 +165,10 @@ impl Model {
             });
         }
     }
+}
+
+fn is_version_7(broker: &StateMachine) -> bool {
+    broker.machine_version() >= quorate_core::MachineVersion::V7
 }
 
 fn next_offset(broker: &StateMachine, id: QueueId) -> u64 {
