@@ -61,7 +61,7 @@ struct SetArgs {
     #[arg(long, value_name = "KIND", default_value = "all",
         value_parser = ["all", "queues", "exchanges", "classic_queues", "quorum_queues", "streams"])]
     apply_to: String,
-    /// Of the matching policies, only that with the highest priority applies
+    /// A higher policy overrides a setting, and all of RabbitMQ's keys if it has one of them
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     priority: i64,
     /// Set an operator policy, which caps the limits of declares and of other policies

@@ -106,17 +106,24 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
     }
 }
 
-/// Another queue would enqueue a cancel. A user who may not see the queue's settings is not stopped.
+/// Another queue would enqueue a cancel, unless it is a delay queue and passes it on. A user who may not see the queue's settings is not stopped.
 async fn check_replaces(args: &PublishArgs, context: &Context) -> Result<(), Failure> {
     if let Subject::Queue(queue) = args.subject()
         && let Ok(details) = context.client.queue_details(&queue).await
         && details.settings.dedup_mode.as_deref() != Some("replace")
+        && !is_delay_queue(&details.settings)
     {
         return Err(Failure::Usage(format!(
             "--cancel needs a queue whose --dedup-mode is replace, and {queue} has another mode; `quorate message delete` removes a message from any queue"
         )));
     }
     Ok(())
+}
+
+fn is_delay_queue(settings: &quorate_client::QueueSettings) -> bool {
+    let targets = [&settings.dead_letter_queue, &settings.dead_letter_exchange];
+    settings.message_ttl.is_some_and(|ttl| !ttl.is_zero())
+        && targets.into_iter().flatten().any(|name| !name.is_empty())
 }
 
 fn given_body(args: &PublishArgs) -> Result<Option<Bytes>, Failure> {

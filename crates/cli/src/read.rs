@@ -144,7 +144,10 @@ pub(crate) async fn run(args: ReadArgs, context: &Context) -> Result<(), Failure
     };
     // Discarded: a message that is not taken stays unacked, and the next reader gets it.
     let _ = timeout(READER_GRACE, printer.ack_when_taken()).await;
-    let result = result.and_then(|()| printer.check_complete());
+    let result = match result {
+        Ok(()) | Err(Failure::OutputClosed) => printer.check_complete().and(result),
+        failed => failed,
+    };
     let has_lost_nodes = matches!(
         result,
         Err(Failure::Client {

@@ -23,7 +23,7 @@ pub struct Policy {
     pub pattern: String,
     /// `all`, `queues`, `exchanges`, `classic_queues`, `quorum_queues` or `streams`.
     pub apply_to: String,
-    /// Of the matching policies of one kind, only that with the highest priority applies.
+    /// A higher policy of the same kind overrides a setting, and all of RabbitMQ's keys if it has one of them.
     pub priority: i64,
     /// A JSON object. Its keys are RabbitMQ's, or the names of settings.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::json::embedded"), schema(value_type = Object))]

@@ -34,7 +34,7 @@ export async function policiesView(view) {
     h(
       "section",
       {},
-      note("Of the policies that match a queue or an exchange, only that with the highest priority applies."),
+      note("A policy changes only what it names. RabbitMQ's keys all come from the highest policy that has one."),
       policyTable(view, policies, false),
     ),
     section(

@@ -22,7 +22,7 @@ struct PolicyInput {
     definition: Map<String, Value>,
     /// `all` (the default), `queues`, `exchanges`, `classic_queues`, `quorum_queues` or `streams`.
     apply_to: Option<String>,
-    /// Of the matching policies of one kind, only that with the highest priority applies.
+    /// A higher policy of the same kind overrides a setting, and all of RabbitMQ's keys if it has one of them.
     #[serde(default)]
     priority: i64,
 }

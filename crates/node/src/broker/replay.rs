@@ -9,8 +9,9 @@ use std::fmt;
 use std::str::FromStr;
 
 use futures_util::future::BoxFuture;
+use quorate_core::WallOffset;
 use quorate_core::browse::Filter;
-use quorate_core::command::Target;
+use quorate_core::command::{DEDUP_ORIGIN_HEADER, Origin, Target};
 use quorate_core::ids::{QueueId, QueueName, RequestId, ShardId, Timestamp};
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::partition_of_key;
@@ -165,7 +166,8 @@ impl Broker {
             let replayed = self.with_cursor(name, cursor, replayed).await?;
             if !replay.is_dry_run && !messages.is_empty() {
                 let target = self.replay_target(to, queue, &messages);
-                let messages = messages.into_iter().map(republication).collect();
+                let offset = self.wall_offset();
+                let messages = messages.into_iter().map(|it| republication(it, offset)).collect();
                 let (_, published) = self.publish(Publish { id, target, messages }).await?;
                 // This is a retry, and its first attempt had other messages, because the target had other partitions.
                 if published.ids.len() as u64 != replayed.messages {
@@ -343,10 +345,18 @@ impl Broker {
 }
 
 /// A dedup id would drop the message, and further routing keys belong to its first publish.
-fn republication(StreamMessage { id, mut content, .. }: StreamMessage) -> Publication {
+fn republication(message: StreamMessage, offset: WallOffset) -> Publication {
+    let StreamMessage {
+        id,
+        details,
+        mut content,
+        ..
+    } = message;
     (content.dedup_id, content.extra_keys) = (String::new(), Vec::new());
     content.headers.insert(REPLAY_HEADER.to_owned(), id.to_string());
+    content.keep_age(Origin::of_age(offset.to_cluster(details.published_at), id));
     if content.check_headers().is_err() {
+        content.headers.remove(DEDUP_ORIGIN_HEADER);
         content.headers.remove(REPLAY_HEADER);
     }
     Publication {

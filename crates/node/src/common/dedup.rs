@@ -16,12 +16,13 @@ pub const DEDUP_ID_HEADER: &str = "x-dedup-id";
 /// The header that has a message's key for RabbitMQ's deduplication plugin.
 pub const DEDUPLICATION_HEADER: &str = "x-deduplication-header";
 
-/// The headers by which release 0.6.0 tells a retry: Celery's, Spring's, and those of a dead letter.
-const RETRY_HEADERS_V6: [&str; 5] = [
+/// The headers that tell a retry without an origin: Celery's, Spring's, MassTransit's, and those of a dead letter.
+const RETRY_HEADERS: [&str; 6] = [
     "retries",
     "retry_count",
     "retry-count",
     "x-exception-stacktrace",
+    "MT-Redelivery-Count",
     "x-death",
 ];
 
@@ -35,21 +36,34 @@ impl Content {
         }
     }
 
-    /// The marks that follow from the headers, added to those that a gateway has given.
-    pub(super) fn dedup_marks(&self, given: DedupMarks) -> DedupMarks {
-        let has = |name| self.header(name).is_some();
-        DedupMarks {
-            is_of_plugin: self.is_of_amqp() && has(DEDUPLICATION_HEADER) && !has(DEDUP_ID_HEADER),
-            origin: self.origin(&self.dedup_id),
-            ..given
+    /// Keeps the age of a message that the broker publishes again, for a consumer's retry of it.
+    pub(crate) fn keep_age(&mut self, age: Origin) {
+        if let Some(dedup_id) = self.delivered_dedup_id().filter(|id| self.origin(id).is_none()) {
+            let header = age.to_header(dedup_id);
+            self.headers.insert(DEDUP_ORIGIN_HEADER.to_owned(), header);
         }
     }
 
-    /// The dedup id of an AMQP consumer's retry under machine version 6, which ignores marks. A node of release 0.6.0 may have
-    /// delivered the message without an origin, so the framework's headers make the id one of its own.
-    pub(super) fn dedup_id_of_retry_v6(&self) -> Option<String> {
+    /// The marks that follow from the headers, added to those that a gateway has given.
+    pub(super) fn dedup_marks(&self, given: DedupMarks) -> DedupMarks {
+        let has = |name| self.header(name).is_some();
+        let marks = DedupMarks {
+            is_of_plugin: self.is_of_amqp() && has(DEDUPLICATION_HEADER) && !has(DEDUP_ID_HEADER),
+            origin: self.origin(&self.dedup_id).or(given.origin),
+            ..given
+        };
+        // A consumer may publish several different messages with the headers of one delivery.
+        match marks.is_retry() {
+            true => marks.with_body(Some(&self.body)),
+            false => marks,
+        }
+    }
+
+    /// The dedup id of an AMQP consumer's retry that has no origin, or under machine version 6, which ignores it. The framework's
+    /// headers make the id one of its own, so the retry is no duplicate and replaces nothing.
+    pub(super) fn dedup_id_of_retry(&self) -> Option<String> {
         let is_counted = |name: &str| name != "retries" || self.headers.contains_key("task");
-        let counts = RETRY_HEADERS_V6.into_iter().filter(|name| is_counted(name));
+        let counts = RETRY_HEADERS.into_iter().filter(|name| is_counted(name));
         let mut attempt = Vec::from_iter(counts.filter_map(|name| self.header(name).filter(|it| *it != "0")));
         if attempt.is_empty() || !self.is_of_amqp() {
             return None;
@@ -110,13 +124,12 @@ mod tests {
     }
 
     #[test]
-    fn under_version_6_each_attempt_of_a_framework_has_an_id_of_its_own() {
-        let of_celery = |retries| {
-            of_amqp(&[("task", "mail"), ("id", "5b0e"), ("retries", retries)]).dedup_id_of_retry_v6()
-        };
+    fn without_an_origin_each_attempt_of_a_framework_has_an_id_of_its_own() {
+        let of_celery =
+            |retries| of_amqp(&[("task", "mail"), ("id", "5b0e"), ("retries", retries)]).dedup_id_of_retry();
         assert_eq!(of_celery("0"), None);
         assert!(of_celery("1").is_some() && of_celery("1") != of_celery("2"));
-        assert_eq!(of_amqp(&[("retries", "3")]).dedup_id_of_retry_v6(), None);
-        assert!(of_amqp(&[("retry_count", "1")]).dedup_id_of_retry_v6().is_some());
+        assert_eq!(of_amqp(&[("retries", "3")]).dedup_id_of_retry(), None);
+        assert!(of_amqp(&[("retry_count", "1")]).dedup_id_of_retry().is_some());
     }
 }

@@ -191,10 +191,13 @@ impl<'a> Encoder<'a> {
             let content = &publication.content;
             if publication.skips_dedup || dedup_id.is_empty() {
                 dedup_id.clear();
-            } else if !self.encoding.ignores_marks {
-                content.dedup_marks(publication.marks).append_to(dedup_id);
-            } else if let Some(of_retry) = content.dedup_id_of_retry_v6() {
-                *dedup_id = of_retry;
+            } else {
+                let marks = (!self.encoding.ignores_marks).then(|| content.dedup_marks(publication.marks));
+                let has_origin = marks.is_some_and(DedupMarks::is_retry);
+                match (!has_origin).then(|| content.dedup_id_of_retry()).flatten() {
+                    Some(of_retry) => *dedup_id = of_retry,
+                    None => marks.unwrap_or_default().append_to(dedup_id),
+                }
             }
         }
         let priority = publication.content.priority;

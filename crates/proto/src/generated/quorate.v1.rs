@@ -8123,7 +8123,7 @@ pub struct Policy {
     /// all (or empty), queues, exchanges, classic_queues, quorum_queues or streams.
     #[prost(string, tag = "4")]
     pub apply_to: ::prost::alloc::string::String,
-    /// Of the matching policies of one kind, only that with the highest priority applies.
+    /// A higher policy of the same kind overrides a setting, and all of RabbitMQ's keys if it has one of them.
     #[prost(int64, tag = "5")]
     pub priority: i64,
     /// A JSON object. Its keys are RabbitMQ's, or the fields of QueueSettings and ExchangeSettings.

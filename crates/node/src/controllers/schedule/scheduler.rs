@@ -20,8 +20,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use quorate_core::command::{Command, Publish, Request};
-use quorate_core::ids::{ScheduleName, Timestamp};
+use quorate_core::MachineVersion;
+use quorate_core::command::{
+    Command, DedupMarks, Origin, Publish, Request, RoutingFields, Settings, Target, dedup_id_without_marks,
+};
+use quorate_core::ids::{MessageId, QueueName, ScheduleName, Timestamp};
 use quorate_core::outcome::Rejection;
 use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, ScheduleChange};
 
@@ -148,7 +151,15 @@ impl Scheduler {
             self.propose(Proposal { requests, contents }).await?;
         }
         let (mut proposal, mut weight) = (Proposal::default(), 0);
+        let mut limited = BTreeSet::new();
         for schedule in due {
+            // A preview does not see the other occurrences of this entry, so these take turns.
+            if self
+                .limited_queue_of(&schedule)
+                .is_some_and(|queue| can_wait(&schedule, now) && !limited.insert(queue))
+            {
+                continue;
+            }
             let mut untaken = None;
             let mut step = advance(&schedule, now, |planned| {
                 let (publish, content) = self.occurrence(&schedule, planned)?;
@@ -211,6 +222,21 @@ impl Scheduler {
             self.propose(proposal).await?;
         }
         Ok(count)
+    }
+
+    /// The queue that a schedule names, if that can be full.
+    fn limited_queue_of(&self, schedule: &Schedule) -> Option<QueueName> {
+        let Target::Queue(queue) = &schedule.definition.publish.target else {
+            return None;
+        };
+        let has_limit = |it: &Settings| {
+            it.length_max != 0 || it.bytes_max != 0 || it.ready_max.or(it.ready_bytes_max).is_some()
+        };
+        let is_limited = self
+            .root
+            .groups()
+            .look_at_root(|state| state.settings(queue).is_some_and(has_limit));
+        is_limited.then(|| queue.clone())
     }
 
     pub(crate) async fn propose(&self, proposal: Proposal) -> Result<(), BrokerError> {
@@ -302,12 +328,32 @@ impl Scheduler {
     }
 
     fn occurrence(&self, schedule: &Schedule, planned: Timestamp) -> Result<(Publish, Bytes), BrokerError> {
-        message::occurrence(
-            &schedule.name,
-            &schedule.definition,
-            planned,
-            self.root.groups().limits(),
-        )
+        let groups = self.root.groups();
+        let (mut publish, content) =
+            message::occurrence(&schedule.name, &schedule.definition, planned, groups.limits())?;
+        // However long it has waited, it is older than what was published meanwhile. A shard has its own cluster time.
+        let age = groups.look_at_root(|state| {
+            let age = Origin::of_age(
+                state.wall_offset().to_cluster(planned),
+                MessageId { index: 0, number: 0 },
+            );
+            (state.machine_version() >= MachineVersion::V7).then_some(age)
+        });
+        let origin = age.filter(|_| !is_schedule_placed(groups, schedule));
+        let fields = publish
+            .messages
+            .iter_mut()
+            .filter_map(|it| it.routing_fields.as_deref_mut());
+        for RoutingFields { dedup_id, .. } in fields {
+            if !dedup_id.is_empty() && dedup_id == dedup_id_without_marks(dedup_id) {
+                DedupMarks {
+                    origin,
+                    ..DedupMarks::default()
+                }
+                .append_to(dedup_id);
+            }
+        }
+        Ok((publish, content))
     }
 }
 
