@@ -143,7 +143,8 @@ async fn three_nodes_and_their_client_live_through_a_lease_in_virtual_time() {
     let wall = std::time::Instant::now();
     let cluster = Cluster::start(3, Duration::from_millis(2), Limits::default()).await;
     let client = cluster.client(1).await;
-    client.declare_queue("jobs").send().await.unwrap();
+    let jobs = client.declare_queue("jobs").backoff_initial(Duration::ZERO);
+    jobs.send().await.unwrap();
     let published = client.publish("jobs", "hello").await.unwrap();
 
     let mut consumer = client

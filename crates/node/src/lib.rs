@@ -51,7 +51,7 @@ mod shard;
 
 pub use broker::Broker;
 pub use clients::{connection, pubsub};
-pub use common::{audit, config, content, dedup, error, wait};
+pub use common::{audit, config, content, error, wait};
 pub use controllers::{issuers, schedule};
 pub use monitoring::metrics;
 pub use net::{listener, memory, panics, socket, tls};

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use quorate_node::dedup::DEDUPLICATION_HEADER;
+use quorate_node::content::dedup::DEDUPLICATION_HEADER;
 use quorate_node::types::{
     DELIVERIES_MAX, DedupMode, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch,
     HeaderMatch, Millis, Overflow, PlacementName, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings,

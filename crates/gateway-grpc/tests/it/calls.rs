@@ -71,7 +71,9 @@ async fn a_delivery_shows_a_message_as_it_was_published() {
     };
     assert_eq!(delivery.message_id, confirmed.message_ids[0]);
     assert_eq!(delivery.body, published.body);
-    assert_eq!(delivery.headers, published.headers);
+    let mut headers = delivery.headers.clone();
+    assert!(headers.remove("x-dedup-origin").is_some());
+    assert_eq!(headers, published.headers);
     assert_eq!(delivery.exchange, "orders");
     assert_eq!(delivery.routing_key, published.routing_key);
     assert_eq!(delivery.priority, published.priority);

@@ -6,6 +6,8 @@
 //! The state machine knows only the lengths of the two parts, so a new property needs no new command. Decoding returns
 //! both parts as slices of the stored bytes, without copying.
 
+pub mod dedup;
+
 use std::collections::BTreeMap;
 
 use bytes::{BufMut as _, Bytes, BytesMut};

@@ -22,7 +22,6 @@ pub mod audit;
 pub(crate) mod caller;
 pub mod config;
 pub mod content;
-pub mod dedup;
 pub mod error;
 pub(crate) mod grant;
 pub(crate) mod position;

@@ -220,7 +220,7 @@ async fn an_exchange_is_named_while_it_drops_messages() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_exchange_is_named_while_it_drops_dead_letters() {
+async fn dead_letters_without_a_route_are_named_in_their_queue_until_they_have_one() {
     let nodes = Nodes::start(1).await;
     let broker = nodes.leader().await;
     declare_exchange(&broker, "failed", ExchangeSettingsPatch::default()).await;
@@ -233,10 +233,10 @@ async fn an_exchange_is_named_while_it_drops_dead_letters() {
     for _ in 0..10 {
         work(&broker, "work", reject()).await;
     }
-    until_findings(&broker, &["unroutable failed"]).await;
+    until_findings(&broker, &["dead-letters work"]).await;
     declare(&broker, "parked").await;
     bind(&broker, "failed", Destination::Queue(queue("parked"))).await;
-    until_findings(&broker, &[]).await;
+    until_findings(&broker, &["dead-letters parked"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,8 +9,8 @@ use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use bytes::Bytes;
 use quorate_node::access::{Identity, REPLY_TO};
 use quorate_node::broker::{Publication, REPLAY_HEADER, StreamMessage};
+use quorate_node::content::dedup::{DEDUP_ID_HEADER, DEDUPLICATION_HEADER};
 use quorate_node::content::{AmqpRouting, Content};
-use quorate_node::dedup::{DEDUP_ID_HEADER, DEDUPLICATION_HEADER};
 use quorate_node::schedule;
 use quorate_node::types::{
     DEDUP_ORIGIN_HEADER, DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName, ROUTING_KEY_BYTES_MAX,

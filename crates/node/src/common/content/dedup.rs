@@ -9,7 +9,7 @@ use quorate_core::limits::LABEL_BYTES_MAX;
 use quorate_core::placement::ATTEMPT_SEPARATOR;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::content::Content;
+use super::Content;
 
 /// The header that has the dedup id of an AMQP message.
 pub const DEDUP_ID_HEADER: &str = "x-dedup-id";
@@ -45,7 +45,7 @@ impl Content {
     }
 
     /// The marks that follow from the headers, added to those that a gateway has given.
-    pub(super) fn dedup_marks(&self, given: DedupMarks) -> DedupMarks {
+    pub(crate) fn dedup_marks(&self, given: DedupMarks) -> DedupMarks {
         let has = |name| self.header(name).is_some();
         let marks = DedupMarks {
             is_of_plugin: self.is_of_amqp() && has(DEDUPLICATION_HEADER) && !has(DEDUP_ID_HEADER),
@@ -61,7 +61,7 @@ impl Content {
 
     /// The dedup id of an AMQP consumer's retry that has no origin, or under machine version 6, which ignores it. The framework's
     /// headers make the id one of its own, so the retry is no duplicate and replaces nothing.
-    pub(super) fn dedup_id_of_retry(&self) -> Option<String> {
+    pub(crate) fn dedup_id_of_retry(&self) -> Option<String> {
         let is_counted = |name: &str| name != "retries" || self.headers.contains_key("task");
         let counts = RETRY_HEADERS.into_iter().filter(|name| is_counted(name));
         let mut attempt = Vec::from_iter(counts.filter_map(|name| self.header(name).filter(|it| *it != "0")));
