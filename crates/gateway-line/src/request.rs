@@ -161,9 +161,6 @@ impl Parser {
         if input.len() < start + bytes {
             return Ok(None);
         }
-        if !may_follow_body(&input[start + bytes..]) {
-            return Err(body_too_long(bytes));
-        }
         input.advance(start);
         self.after_body = Some(bytes);
         let body = input.split_to(bytes).freeze();
@@ -174,10 +171,6 @@ impl Parser {
             body,
         }))
     }
-}
-
-fn may_follow_body(input: &[u8]) -> bool {
-    matches!(input, [b'\n', ..] | [b'\r'] | [b'\r', b'\n', ..]) || starts_with_command(input)
 }
 
 /// Whether the input starts with a command in capital letters, as far as it has arrived.
@@ -372,19 +365,13 @@ mod tests {
         ] {
             let bytes = format!("PUBLISH q - 2\nab{rest}\nPING\n");
             for part in 1..=bytes.len() {
-                let parsed = parse(bytes.as_bytes(), part);
-                assert!(
-                    parsed == [Err(true)] || parsed == [Ok(published("ab")), Err(true)],
+                assert_eq!(
+                    parse(bytes.as_bytes(), part),
+                    [Ok(published("ab")), Err(true)],
                     "{rest:?} in parts of {part}"
                 );
             }
         }
-    }
-
-    #[test]
-    fn a_shortened_body_is_not_published_if_its_rest_has_arrived() {
-        let bytes = "PUBLISH q - 3\n\"é\"\n".as_bytes();
-        assert_eq!(parse(bytes, bytes.len()), [Err(true)]);
     }
 
     #[test]
