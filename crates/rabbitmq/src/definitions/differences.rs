@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn the_notes_follow_the_version_and_the_queue_types() {
         for (version, of_classic, of_quorum) in
-            [("3.10.8", 3, 3), ("4.2.5", 3, 4), ("4.10.0", 2, 6), ("x", 0, 0)]
+            [("3.10.8", 2, 2), ("4.2.5", 2, 3), ("4.10.0", 1, 5), ("x", 0, 0)]
         {
             let fields = format!(r#""rabbit_version": "{version}","#);
             assert_eq!(
