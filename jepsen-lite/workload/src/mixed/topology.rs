@@ -201,7 +201,9 @@ impl<'a> Admin<'a> {
     }
 
     async fn declare_planned(&mut self, client: &Client, queue: &Queue) -> Result<()> {
-        for permit in queue.rows.iter().filter_map(|row| row.permit) {
+        // The queue without workers has a TTL of its own.
+        let own = (!queue.is_consumed()).then_some(Permit::Expire);
+        for permit in queue.rows.iter().filter_map(|row| row.permit).chain(own) {
             note(self.me, queue.name, Act::Permit(permit));
         }
         let dead_letters = match &queue.definition {
