@@ -1,8 +1,10 @@
 //! Listens for Ctrl-C and SIGTERM, so that a command can shut down cleanly.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, Stream, StreamExt as _};
+use futures_util::{Stream, StreamExt as _};
+use tokio::sync::Notify;
 
 use crate::exit::Failure;
 
@@ -15,6 +17,7 @@ pub(crate) struct Interrupts {
     interrupt: tokio::signal::unix::Signal,
     #[cfg(unix)]
     terminate: tokio::signal::unix::Signal,
+    first: Arc<Notify>,
 }
 
 impl Interrupts {
@@ -26,7 +29,6 @@ impl Interrupts {
     ) -> Option<T> {
         loop {
             tokio::select! {
-                // The same interrupt may end the stream.
                 biased;
                 () = self.next() => {
                     if *interrupted {
@@ -35,20 +37,18 @@ impl Interrupts {
                     }
                     note!("quorate: waiting for the batch to end; interrupt again to exit immediately");
                     *interrupted = true;
+                    self.first.notify_one();
                 }
-                batch = batches.next() => {
-                    // It may have come between the two polls.
-                    *interrupted |= self.next().now_or_never().is_some();
-                    return batch;
-                }
+                batch = batches.next() => return batch,
             }
         }
     }
 
-    /// Resolves at the first interrupt. It ends the pause before a batch, which a low rate makes long.
-    pub(crate) fn first() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
-        let mut interrupts = Self::listen()?;
-        Ok(async move { interrupts.next().await })
+    /// Resolves when [`next_batch`](Self::next_batch) has seen an interrupt. It ends the pause before a batch, which a low rate makes long.
+    ///
+    /// A second listener would not do: it may get the signal sooner, and the end of the batches would then look like a failure.
+    pub(crate) fn first(&self) -> impl Future<Output = ()> + Send + use<> {
+        Arc::clone(&self.first).notified_owned()
     }
 
     #[cfg(unix)]
@@ -58,12 +58,15 @@ impl Interrupts {
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
+            first: Arc::default(),
         })
     }
 
     #[cfg(not(unix))]
     pub(crate) fn listen() -> Result<Self, Failure> {
-        Ok(Self {})
+        Ok(Self {
+            first: Arc::default(),
+        })
     }
 
     #[cfg(unix)]

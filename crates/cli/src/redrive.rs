@@ -114,7 +114,8 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
     if let Some(rate) = args.rate {
         redrive = redrive.rate_per(rate.count, rate.period);
     }
-    let mut tally = follow(redrive.batches_until(Interrupts::first()?), context).await?;
+    let interrupts = Interrupts::listen()?;
+    let mut tally = follow(redrive.batches_until(interrupts.first()), interrupts, context).await?;
     // After an error or an interrupt, further calls would delay the result.
     if tally.redriven > 0 && tally.stopped.is_none() && !tally.interrupted {
         tally.is_partitioned = placement::is_partitioned(&queue, context).await;
@@ -163,8 +164,11 @@ async fn warn_of_leased(queue: &str, filter: &MessageFilter, context: &Context) 
 }
 
 /// Reads batches and prints progress until the redrive ends or is interrupted.
-async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, Failure> {
-    let mut interrupts = Interrupts::listen()?;
+async fn follow(
+    mut batches: impl Batches,
+    mut interrupts: Interrupts,
+    context: &Context,
+) -> Result<Tally, Failure> {
     let mut tally = Tally {
         vhost: context.vhost.clone(),
         ..Tally::default()

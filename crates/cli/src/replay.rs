@@ -155,10 +155,7 @@ impl Report<'_> {
     /// Shows progress until the replay ends or is interrupted.
     async fn follow(&mut self) -> Result<(), Failure> {
         let (output, mut interrupts) = (self.context.output, Interrupts::listen()?);
-        let mut progress = self
-            .args
-            .replay(self.context)
-            .progress_until(Interrupts::first()?);
+        let mut progress = self.args.replay(self.context).progress_until(interrupts.first());
         let (mut is_interrupted, mut shown_at) = (false, None::<Instant>);
         while let Some(done) = interrupts.next_batch(&mut progress, &mut is_interrupted).await {
             let before = std::mem::replace(&mut self.done, done);
