@@ -11,6 +11,7 @@ use futures_util::FutureExt as _;
 use quorate_client::{Confirm, Message, Published, Reason, Target};
 use quorate_values::text;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::exit::{Class, Failure, Subject, quoted};
 use crate::message_options::{BODY_BYTES_MAX, MessageOptions, piped_body, read_body, too_large};
@@ -58,6 +59,9 @@ pub struct PublishArgs {
 /// flight.
 const CONFIRMS_KEPT: usize = 4_096;
 
+/// How long the check of the target may delay the first line.
+const CHECK_WITHIN: Duration = Duration::from_secs(3);
+
 /// How often a bulk publish reports its progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
@@ -88,12 +92,11 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
         check_replaces(&args, context).await?;
     }
     if args.lines {
-        return publish_many(
-            &args,
-            lines(args.message.file.as_deref().unwrap_or(Path::new("-")))?,
-            context,
-        )
-        .await;
+        let path = args.message.file.as_deref().unwrap_or(Path::new("-"));
+        if path == "-" {
+            check_target(&args, context).await?;
+        }
+        return publish_many(&args, lines(path)?, context).await;
     }
     let body = given_body(&args)?;
     match args.count {
@@ -103,6 +106,24 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
         }
         None if args.message.cancel => publish_one(&args, body.unwrap_or_default(), context).await,
         None => publish_one(&args, body.map_or_else(piped_body, Ok)?, context).await,
+    }
+}
+
+/// A line that is read from a pipe is gone for its writer, so none is read for a target that is missing.
+async fn check_target(args: &PublishArgs, context: &Context) -> Result<(), Failure> {
+    let subject = args.subject();
+    let describe = async {
+        match &subject {
+            Subject::Queue(queue) => context.client.describe_queue(queue).await.map(drop),
+            _ => context.client.describe_exchange(subject.name()).await.map(drop),
+        }
+    };
+    match timeout(CHECK_WITHIN, describe).await {
+        // A publish needs neither the permission to describe, nor a leader in every partition.
+        Ok(Err(error)) if !matches!(error.reason(), Some(Reason::AccessRefused | Reason::NoLeader)) => {
+            Err(Failure::of(subject)(error))
+        }
+        _ => Ok(()),
     }
 }
 

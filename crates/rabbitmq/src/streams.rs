@@ -215,3 +215,17 @@ fn filter(table: &FieldTable) -> Result<StreamFilter> {
     filter.values.extend(filter.match_unfiltered.then(String::new));
     Ok(filter)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_generated_consumer_tag_names_no_reader() {
+        let mut table = FieldTable::default();
+        table.insert(TRACKING.into(), AMQPValue::Boolean(true));
+        assert!(reader(&table, "").is_err());
+        assert!(reader(&table, "ctag1.0f8a3c5e9b7d4f1a8c2e6b0d4a7f3e19").is_err());
+        assert_eq!(reader(&table, "ctag1.billing").unwrap().unwrap(), "ctag1.billing");
+    }
+}

@@ -42,6 +42,13 @@ async fn only_the_newest_message_of_an_id_is_delivered() -> Result<()> {
             .contains(&format!(r#""replaced_message_id":"{}""#, first.trim()))
     );
 
+    // A delay queue passes a cancel on, and another queue would enqueue it.
+    for (name, settings, exit) in [("later", "--message-ttl 1h", 0), ("plain", "--lease 1m", 2)] {
+        let declare = format!("queue declare {name} {settings} --dead-letter mail");
+        run(&cluster.nodes, &declare)?.exits(0)?;
+        run(&cluster.nodes, &format!("publish {name} --dedup-id 7 --cancel"))?.exits(exit)?;
+    }
+
     for other in [
         ("x-queue-type", text("stream")),
         ("x-message-deduplication", AMQPValue::Boolean(true)),

@@ -12,7 +12,7 @@ use quorate_disk_shim::{Fault, FaultyDisk};
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 
-use super::{DONE, USAGE, many, one, shown, text};
+use super::{DONE, REFUSED, USAGE, many, one, shown, text};
 use crate::placements::{place, spread};
 
 /// A queue in which one failed attempt is the last.
@@ -186,6 +186,39 @@ async fn a_named_reader_stores_no_offset_for_an_unread_line() -> Result<()> {
             one(&cluster, "reader list events")?["readers"][0]["offset"],
             taken
         );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_named_reader_that_has_missed_messages_fails() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare events --type stream")?;
+    shown(&cluster, "publish events --count 3")?;
+    shown(&cluster, "read events --reader billing --count 1")?;
+    one(&cluster, "queue trim events --all")?;
+    shown(&cluster, "publish events last")?;
+    let read = program::run(
+        &cluster,
+        &["read", "events", "--reader", "billing", "--count", "1"],
+    )?;
+    assert_eq!(read.exits(REFUSED)?.output, "last\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_publish_to_a_missing_target_takes_nothing_from_its_pipe() -> Result<()> {
+    let cluster = with_jobs("60s", "--count 20").await?;
+    for target in ["typo", "--exchange=typo"] {
+        let mut consumer = consume(&cluster, &[])?.spawn()?;
+        let publisher = Command::new(program::path()?)
+            .args(["publish", target, "--lines"])
+            .env("QUORATE_ENDPOINT", cluster.endpoint(0))
+            .stdin(consumer.stdout.take().context("it is piped")?)
+            .output()?;
+        assert_eq!(publisher.status.code(), Some(REFUSED));
+        exit_code(&cluster, &mut consumer).await?;
+        assert_left(&cluster, 0, 20).await?;
     }
     Ok(())
 }
