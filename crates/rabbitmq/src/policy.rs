@@ -162,7 +162,10 @@ pub fn effective_definition(policies: &Policies) -> Arguments {
 
 /// RabbitMQ's keys of the main policy of a kind, and each other key of the highest policy that has it.
 fn keys_in_force(policies: &Policies, kind: PolicyKind) -> Arguments {
-    let mut of_kind = Vec::from_iter(policies.iter().filter(|policy| policy.id.kind == kind));
+    let giving = (policies.further.iter())
+        .filter(|(policy, settings)| policy.id.kind == kind && !settings.is_empty())
+        .map(|(policy, _)| &**policy);
+    let mut of_kind = Vec::from_iter(giving.chain(policies.main(kind)));
     of_kind.sort_by_key(|policy| Reverse(policy.rank()));
     let keys = of_kind.into_iter().flat_map(|policy| {
         let is_main = policies.main(kind).is_some_and(|main| main.id == policy.id);

@@ -6,6 +6,7 @@ use super::OldRule;
 use crate::delivery::poison::Suspect;
 use crate::ids::QueueId;
 use crate::machine::state_machine::StateMachine;
+use crate::policy::FurtherPolicies;
 use crate::version::MachineVersion;
 
 impl StateMachine {
@@ -32,6 +33,9 @@ impl StateMachine {
         if ends(OldRule::LosingDefaults) && self.shard_role.is_none() {
             self.imply_overflows();
         }
+        if ends(OldRule::OnePolicyOfEachKind) && self.shard_role.is_none() {
+            self.shadow_lower_policies();
+        }
         self.assign_dirty_queues();
     }
 
@@ -42,6 +46,22 @@ impl StateMachine {
             if settings.declared().has_default_overflow_of_amqp() && !settings.has_length_limit() {
                 Arc::make_mut(settings).has_implied_overflow = Some(());
             }
+        }
+    }
+
+    /// Each queue keeps its settings, although more of the policies that match it could now apply.
+    fn shadow_lower_policies(&mut self) {
+        let with_policy = self
+            .queues
+            .values()
+            .filter(|queue| queue.head.settings.overrides.is_some());
+        let shadowed = Vec::from_iter(with_policy.filter_map(|queue| {
+            let (name, settings) = (&queue.head.name, &*queue.head.settings);
+            let (matching, _) = self.matching_policies(name.vhost(), name.as_str(), settings);
+            Some((queue.head.id, FurtherPolicies::shadowed_among(&matching)?))
+        }));
+        for (id, policies) in shadowed {
+            Arc::make_mut(&mut self.existing_queue_mut(id).head.settings).further_policies = Some(policies);
         }
     }
 

@@ -32,20 +32,24 @@ impl Settings {
         }
     }
 
-    /// The settings that an update names are no longer implied. A limit on ready messages that no AMQP argument has set rejects.
+    /// The settings that an update names are no longer implied.
     pub(crate) fn adopt_named(&mut self, patch: &SettingsPatch) {
-        self.has_implied_overflow.take_if(|()| patch.overflow.is_some());
-        let sets_limit = patch
-            .ready_max
-            .flatten()
-            .or(patch.ready_bytes_max.flatten())
-            .is_some()
-            && !self.arguments.keys().any(|name| name.starts_with("x-max-length"));
-        if self.has_implied_overflow.take_if(|()| sets_limit).is_some() {
+        if self.starts_to_reject(patch) {
             self.overflow = Overflow::Reject;
+            self.has_implied_overflow = None;
         }
+        self.has_implied_overflow.take_if(|()| patch.overflow.is_some());
         self.has_implied_backoff
             .take_if(|()| patch.backoff_initial.is_some());
+    }
+
+    /// Of declared settings: whether a patch limits the ready messages where nobody has asked for an overflow, and not by AMQP's arguments.
+    pub(crate) fn starts_to_reject(&self, patch: &SettingsPatch) -> bool {
+        let mut arguments = patch.arguments.iter().flat_map(|arguments| arguments.keys());
+        self.has_implied_overflow.is_some()
+            && patch.overflow.is_none()
+            && (patch.ready_max.flatten().is_some() || patch.ready_bytes_max.flatten().is_some())
+            && !arguments.any(|name| name.starts_with("x-max-length"))
     }
 
     /// Whether neither a declare, an update nor a policy has named the overflow.

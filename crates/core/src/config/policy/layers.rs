@@ -2,6 +2,9 @@
 //!
 //! RabbitMQ's keys follow RabbitMQ's rule: they all come from the highest policy that has one of them. Each other key comes from
 //! the highest policy that has it.
+//!
+//! A policy that a higher one kept from a queue under [`OldRule::OnePolicyOfEachKind`] stays *shadowed* for that queue while a higher one matches, because
+//! its limits would drop messages that the queue already holds.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -64,7 +67,7 @@ pub struct FurtherPolicies(pub(super) Box<[FurtherPolicy]>);
 pub(crate) struct FurtherPolicy {
     pub(super) kind: PolicyKind,
     pub(super) name: PolicyName,
-    /// The names of the settings that it gives.
+    /// The names of the settings that it gives. Empty = it is shadowed.
     pub(super) settings: Vec<String>,
 }
 
@@ -114,6 +117,58 @@ patch!(ExchangeSettingsPatch, exchange);
 #[must_use]
 pub fn is_rabbitmq_key(key: &str) -> bool {
     RABBITMQ_KEYS.iter().any(|(known, _)| *known == key)
+}
+
+impl FurtherPolicies {
+    /// None if there are none.
+    pub(super) fn of(policies: impl IntoIterator<Item = FurtherPolicy>) -> Option<Self> {
+        let policies = Box::from_iter(policies);
+        (!policies.is_empty()).then_some(Self(policies))
+    }
+
+    /// All but the highest of each kind, as shadowed.
+    pub(crate) fn shadowed_among(matching: &[&Policy]) -> Option<Self> {
+        let lower = (matching.iter()).filter(|policy| matching.iter().any(|other| other.outranks(policy)));
+        Self::of(lower.map(|policy| FurtherPolicy {
+            kind: policy.id.kind,
+            name: policy.id.name.clone(),
+            settings: Vec::new(),
+        }))
+    }
+}
+
+impl Combined<'_> {
+    /// Whether a setting that it gives comes from another policy than the main one.
+    pub(super) fn is_further(&self, name: &str) -> bool {
+        (self.further.iter()).any(|further| further.settings.iter().any(|given| given == name))
+    }
+
+    /// Whether a setting that it gives comes from one of Quorate's own keys.
+    pub(super) fn is_own(&self, name: &str) -> bool {
+        self.is_further(name) || !self.policy.rabbitmq_keys().flatten().any(|given| *given == name)
+    }
+}
+
+impl FurtherPolicy {
+    pub(super) fn is_shadowed(&self) -> bool {
+        self.settings.is_empty()
+    }
+}
+
+/// Removes the policies from `matching` that were shadowed and still are, and returns them.
+pub(super) fn take_shadowed(matching: &mut Vec<&Policy>, before: &[FurtherPolicy]) -> Vec<FurtherPolicy> {
+    let mut taken = Vec::new();
+    for further in before.iter().filter(|further| further.is_shadowed()) {
+        let is_outranked = |policy: &&Policy| {
+            (policy.id.kind, &policy.id.name) == (further.kind, &further.name)
+                && matching.iter().any(|other| other.outranks(policy))
+        };
+        if let Some(index) = matching.iter().position(is_outranked) {
+            matching.remove(index);
+            taken.push(further.clone());
+        }
+    }
+    taken
 }
 
 /// Combines the policies of a kind among those that match. None if there are none.
@@ -172,6 +227,10 @@ impl Policy {
     #[must_use]
     pub fn rank(&self) -> (Reverse<i64>, &PolicyName) {
         (Reverse(self.priority), &self.id.name)
+    }
+
+    fn outranks(&self, other: &Self) -> bool {
+        self.id.kind == other.id.kind && self.rank() < other.rank()
     }
 
     /// For each of RabbitMQ's keys in its definition, the settings that the key gives. The value `reject` of `overflow` is Quorate's.

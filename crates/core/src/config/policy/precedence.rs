@@ -10,7 +10,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use super::layers::{self, FurtherPolicies, FurtherPolicy};
+use super::layers::{self, Combined, FurtherPolicies, FurtherPolicy};
 use super::{ApplyTo, Policy, PolicyKind, QueueType};
 use crate::command::{
     DEFAULT_EXCHANGE, ExchangeSettings, ExchangeSettingsPatch, Overflow, REPLY_TO, Settings, SettingsPatch,
@@ -43,6 +43,9 @@ pub enum Source {
     OperatorPolicy,
 }
 
+/// The limits at which a queue rejects or drops.
+const LENGTH_LIMITS: [&str; 4] = ["max_length", "max_bytes", "max_ready", "max_ready_bytes"];
+
 /// The settings of a queue or of an exchange.
 pub(crate) trait Subject {
     /// Whether the policy is for the queue or exchange of this name, if its pattern matches.
@@ -64,9 +67,13 @@ macro_rules! subject {
                 self.overrides
                     .as_ref()
                     .map_or(Cow::Borrowed(self), |overrides| {
+                        let shadowed = self
+                            .further_policies()
+                            .iter()
+                            .filter(|further| further.is_shadowed());
                         Cow::Owned(Self {
                             overrides: None,
-                            further_policies: None,
+                            further_policies: FurtherPolicies::of(shadowed.cloned()),
                             ..self.patched(&overrides.declared)
                         })
                     })
@@ -116,16 +123,18 @@ macro_rules! subject {
             }
 
             fn under(&self, matching: &[&Policy], rules: Rules) -> Self {
+                let mut matching = matching.to_vec();
+                let shadowed = layers::take_shadowed(&mut matching, self.further_policies());
                 let combined = [PolicyKind::Regular, PolicyKind::Operator]
-                    .map(|kind| layers::combine::<$patch>(matching, kind, rules));
+                    .map(|kind| layers::combine::<$patch>(&matching, kind, rules));
                 let policies = combined
                     .each_ref()
                     .map(|of_kind| Some(&*of_kind.as_ref()?.policy));
                 let (mut settings, mut overridden, mut by_operator) = (self.clone(), Vec::new(), Vec::new());
-                for policy in policies.into_iter().flatten() {
-                    let patch = self.taken_from(policy, &settings, rules);
+                for of_kind in combined.iter().flatten() {
+                    let patch = self.taken_from(of_kind, &settings, rules);
                     overridden.extend(patch.names());
-                    if policy.id.kind == PolicyKind::Operator {
+                    if of_kind.policy.id.kind == PolicyKind::Operator {
                         by_operator.extend(patch.names().map(str::to_owned));
                     }
                     settings = settings.patched(&patch);
@@ -135,13 +144,11 @@ macro_rules! subject {
                     declared: self.patch_of(&overridden),
                     by_operator,
                 }));
-                let further = Box::from_iter(
-                    combined
-                        .into_iter()
-                        .flatten()
-                        .flat_map(|of_kind| of_kind.further),
-                );
-                settings.further_policies = (!further.is_empty()).then_some(FurtherPolicies(further));
+                let further = combined
+                    .into_iter()
+                    .flatten()
+                    .flat_map(|of_kind| of_kind.further);
+                settings.further_policies = FurtherPolicies::of(further.chain(shadowed));
                 settings
             }
         }
@@ -207,7 +214,8 @@ impl Settings {
     }
 
     /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one.
-    fn taken_from(&self, policy: &Policy, current: &Self, rules: Rules) -> SettingsPatch {
+    fn taken_from(&self, combined: &Combined<'_>, current: &Self, rules: Rules) -> SettingsPatch {
+        let policy = &*combined.policy;
         let given = match self.is_stream() {
             true => Cow::Owned(policy.stream_patch()),
             false => Cow::Borrowed(&policy.queue),
@@ -235,6 +243,20 @@ impl Settings {
         {
             patch.dead_letter_queue.get_or_insert(None);
             patch.dead_letter_exchange.get_or_insert(None);
+        }
+        // A limit in Quorate's terms drops messages only if its own policy or the declare asks for that.
+        let is_in_force =
+            |name: &&str| patch.names().any(|set| set == *name) && asked.limit(name) != Some(u64::MAX);
+        let mut limits = LENGTH_LIMITS.into_iter().filter(is_in_force);
+        let rejects = match patch.overflow {
+            Some(overflow) => overflow == Overflow::DropHead && limits.any(|name| combined.is_further(name)),
+            None => {
+                self.starts_to_reject(&patch)
+                    && limits.any(|name| name.starts_with("max_ready") && combined.is_own(name))
+            }
+        };
+        if rejects {
+            patch.overflow = Some(Overflow::Reject);
         }
         patch
     }
@@ -297,7 +319,8 @@ impl ExchangeSettings {
         self.names_differing_from(&Self::default())
     }
 
-    fn taken_from(&self, policy: &Policy, current: &Self, _: Rules) -> ExchangeSettingsPatch {
+    fn taken_from(&self, combined: &Combined<'_>, current: &Self, _: Rules) -> ExchangeSettingsPatch {
+        let policy = &*combined.policy;
         let declared = self.declared_names();
         let wins = |name: &&str| policy.id.kind == PolicyKind::Operator || !declared.contains(name);
         current

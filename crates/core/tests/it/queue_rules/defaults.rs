@@ -86,9 +86,13 @@ fn a_limit_in_our_terms_rejects_unless_somebody_asked_for_drop_head() {
     const DROPS: (usize, u64) = (0, 2);
     let mut log = Log::new();
     let asking = patch!(arguments: [("x-overflow".to_owned(), "drop-head".to_owned())].into());
+    let arguments = [("x-max-length-bytes".to_owned(), "900".to_owned())].into();
+    let with_byte_limit = patch!(arguments: arguments, ready_bytes_max: Some(900));
     for (name, declared, update, expected) in [
         ("length", patch!(), patch!(length_max: 1), REJECTS),
         ("bytes", patch!(), patch!(bytes_max: 1), REJECTS),
+        ("ready", patch!(), patch!(ready_max: Some(1)), REJECTS),
+        ("beside", with_byte_limit, patch!(ready_max: Some(1)), REJECTS),
         (
             "named",
             patch!(),
@@ -113,16 +117,31 @@ fn a_limit_in_our_terms_rejects_unless_somebody_asked_for_drop_head() {
         log.change(name, update);
         assert_eq!(log.overfill(name), expected, "{name}");
     }
-    for (name, given, expected) in [
-        ("policy-a", patch!(length_max: 1), REJECTS),
+    for (name, definition, given, expected) in [
+        ("policy-a", "", patch!(length_max: 1), REJECTS),
         (
             "policy-b",
+            "",
             patch!(length_max: 1, overflow: Overflow::DropHead),
+            DROPS,
+        ),
+        (
+            "policy-c",
+            r#"{"max_ready":1}"#,
+            patch!(ready_max: Some(1)),
+            REJECTS,
+        ),
+        (
+            "policy-d",
+            r#"{"max-length":1}"#,
+            patch!(ready_max: Some(1)),
             DROPS,
         ),
     ] {
         log.declare(name, of_amqp(patch!()));
-        log.set(policy(name, name, given));
+        let mut limit = policy(name, name, given);
+        definition.clone_into(&mut limit.definition);
+        log.set(limit);
         assert_eq!(log.overfill(name), expected, "{name}");
     }
 }

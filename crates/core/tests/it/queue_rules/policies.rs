@@ -1,5 +1,6 @@
 //! Which policy applies, how it combines with declared settings, and how a change spreads.
 
+use quorate_core::MachineVersion;
 use quorate_core::command::{Command, DedupMode, ExchangeSettingsPatch, Overflow, Settings, SettingsPatch};
 use quorate_core::ids::{Millis, PolicyName, VhostName};
 use quorate_core::outcome::Reply;
@@ -321,5 +322,68 @@ fn a_ttl_does_not_outlive_the_dead_letter_exchange_of_its_policy() {
     ] {
         log.set(defined("higher", 1, definition, patch!()));
         assert_eq!(log.settings("jobs").message_ttl.0, ttl, "{definition}");
+    }
+}
+
+#[test]
+fn a_policy_that_was_shadowed_before_the_upgrade_stays_so_while_a_higher_one_matches() {
+    let mut log = Log::at(MachineVersion(6));
+    log.declare("old", SettingsPatch::amqp_defaults());
+    log.set(defined(
+        "low",
+        0,
+        r#"{"max-length":1}"#,
+        patch!(ready_max: Some(1)),
+    ));
+    let high = |lease| defined("high", 1, "", patch!(lease: Millis(lease)));
+    log.set(high(1_000));
+    log.run(Command::Upgrade {
+        to: MachineVersion::NEWEST,
+    });
+    log.declare("new", SettingsPatch::amqp_defaults());
+    log.run(Command::UpdateQueue {
+        name: queue("old"),
+        settings: Box::new(patch!(backoff_max: Millis(5))),
+    });
+    let high = log.set(high(2_000));
+    let limits = |log: &Log| ["old", "new"].map(|name| log.settings(name).ready_max);
+    assert_eq!(limits(&log), [None, Some(1)]);
+    assert_eq!(log.settings("old").lease, Millis(2_000));
+    log.run(Command::ClearPolicy(high));
+    assert_eq!(limits(&log), [Some(1), Some(1)]);
+}
+
+#[test]
+fn a_policy_with_rabbitmqs_keys_does_not_make_another_ones_limit_drop() {
+    let own_limits = [
+        defined("own", 1, r#"{"max_ready":5}"#, patch!(ready_max: Some(5))),
+        defined("own", 1, r#"{"max_length":5}"#, patch!(length_max: 5)),
+    ];
+    let others = [
+        (r#"{"max-length-bytes":900}"#, patch!(ready_bytes_max: Some(900))),
+        (
+            r#"{"overflow":"drop-head"}"#,
+            patch!(overflow: Overflow::DropHead),
+        ),
+    ];
+    for own in &own_limits {
+        for (definition, other) in &others {
+            for priority in [0, 2] {
+                let mut log = Log::new();
+                log.declare("jobs", SettingsPatch::amqp_defaults());
+                log.set(own.clone());
+                log.set(defined("other", priority, definition, other.clone()));
+                let settings = log.settings("jobs");
+                let overflow = settings
+                    .ready_max
+                    .map_or(settings.length_overflow(), |_| settings.overflow);
+                assert_eq!(
+                    overflow,
+                    Overflow::Reject,
+                    "{} beside {definition}",
+                    own.definition
+                );
+            }
+        }
     }
 }
