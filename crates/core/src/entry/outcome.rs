@@ -180,7 +180,7 @@ pub enum Rejection {
         differing: Vec<String>,
     },
     /// `if_empty` and it is not.
-    #[error("queue {queue} is not empty: it holds {}", counted(*count, "message"))]
+    #[error("queue {queue} is not empty: it holds {}, delayed and dead ones included", counted(*count, "message"))]
     QueueNotEmpty {
         /// The queue.
         queue: QueueName,
@@ -395,7 +395,13 @@ mod tests {
             let queue = QueueName::new("jobs").unwrap();
             Rejection::QueueNotEmpty { queue, count }.to_string()
         };
-        assert_eq!(told(1), "queue jobs is not empty: it holds 1 message");
-        assert_eq!(told(2), "queue jobs is not empty: it holds 2 messages");
+        assert_eq!(
+            told(1),
+            "queue jobs is not empty: it holds 1 message, delayed and dead ones included"
+        );
+        assert_eq!(
+            told(2),
+            "queue jobs is not empty: it holds 2 messages, delayed and dead ones included"
+        );
     }
 }
