@@ -80,4 +80,6 @@ pub enum Permit {
     TimeOut,
     /// Enqueue a message again, because it is replayed.
     Repeat,
+    /// Send dead letters to a target that its declare has not named.
+    DeadLetter,
 }

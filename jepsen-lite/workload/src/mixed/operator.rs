@@ -97,7 +97,9 @@ impl Mixed {
                     .await?;
             }
             Step::SetRoutingPolicy => {
-                let pattern = format!("^{}$", [RESULTS, LOOSE].choose(rng).expect("there are two"));
+                let queue = [RESULTS, LOOSE].choose(rng).expect("there are two");
+                note(me, queue, Act::Permit(Permit::DeadLetter));
+                let pattern = format!("^{queue}$");
                 let definition = format!(r#"{{"dead-letter-exchange":"{DEAD_LETTERS}"}}"#);
                 client
                     .set_policy(Policy::new(POLICIES[0].0, pattern, definition))

@@ -233,7 +233,7 @@ impl<'a> Mixed<'a> {
         attempts.len() > 1
             && attempts[0].dedup_id.is_some()
             && (self.permits(queue, Permit::Expire) || attempts[0].ttl_ms.is_some())
-            && self.has_dead_letter_target(queue)
+            && (self.has_dead_letter_target(queue) || self.permits(queue, Permit::DeadLetter))
     }
 
     fn has_dead_letter_target(&self, queue: &str) -> bool {
