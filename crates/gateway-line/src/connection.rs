@@ -205,7 +205,7 @@ impl Connection {
         }
         let _copy = socket.reserve_copy(body.len()).await;
         // Every publish needs an id, so publishers that count from 1 share theirs.
-        let marks = DedupMarks::default().with_body(id.as_ref().map(|_| &*body));
+        let marks = DedupMarks::default().with_body(id.as_ref().map(|_| &*body), 0);
         let content = Content {
             body,
             dedup_id: id.clone().unwrap_or_default(),

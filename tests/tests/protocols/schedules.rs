@@ -379,3 +379,38 @@ async fn an_occurrence_waits_for_room_in_its_queue() -> Result<()> {
     assert_eq!((&*last.result, last.planned_ms), ("published", planned));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn schedules_that_share_a_limited_queue_take_turns_also_through_an_exchange() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let (cluster, client) = (nodes.cluster(), nodes.cluster().client().await?);
+    client.declare_queue("narrow").max_length(1).send().await?;
+    client.publish("narrow", "in the way").await?;
+    call(
+        &nodes,
+        0,
+        "POST /api/bindings/%2F/e/amq.fanout/q/narrow",
+        json!({}),
+    )
+    .await?;
+    let names = ["first", "second"];
+    for name in names {
+        let schedule = json!({ "exchange": "amq.fanout", "every_ms": 15_000, "message": { "body": name } });
+        call(&nodes, 0, &format!("PUT /api/v1/schedules/{name}"), schedule).await?;
+    }
+    for name in names {
+        let overdue = async || client.get_schedule(name).await.ok().filter(|it| it.overdue);
+        cluster.wait_until("an overdue occurrence", overdue).await?;
+    }
+    for published in [2, 3] {
+        client.purge_queue("narrow").send().await?;
+        let counts = async || client.describe_queue("narrow").await.ok();
+        let is_next = async || counts().await.filter(|it| it.counts.published == published);
+        cluster.wait_until("the next occurrence", is_next).await?;
+    }
+    for name in names {
+        let last = client.get_schedule(name).await?.last.context("it has occurred")?;
+        assert_eq!(&*last.result, "published", "{name}");
+    }
+    Ok(())
+}

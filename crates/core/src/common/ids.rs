@@ -179,7 +179,7 @@ impl MessageId {
     /// The id that clients see of a message in this shard. The shard is in the upper bits of `index`.
     #[must_use]
     pub fn in_shard(self, shard: ShardId) -> Self {
-        if self.number & Self::FOREIGN != 0 {
+        if self.is_foreign() {
             return self;
         }
         let index = (self.index % (1 << Self::INDEX_BITS)) | (u64::from(shard.0) << Self::INDEX_BITS);
@@ -206,8 +206,17 @@ impl MessageId {
     pub fn seen_from(self, shard: ShardId) -> Self {
         match self.unmarked().split() {
             (published_in, local) if published_in == shard => local,
-            _ => self.unmarked().marked(Self::FOREIGN),
+            _ => self.as_foreign(),
         }
+    }
+
+    /// The form that a qualified id has in the groups in which its message was not published.
+    pub(crate) fn as_foreign(self) -> Self {
+        self.unmarked().marked(Self::FOREIGN)
+    }
+
+    pub(crate) fn is_foreign(self) -> bool {
+        self.number & Self::FOREIGN != 0
     }
 
     /// The id under which a shard stores the message of this qualified id, when a move brings it there.

@@ -41,7 +41,7 @@ pub const LABEL_BYTES_MAX: usize = 255;
 pub const DEDUP_MARKS_BYTES_MAX: usize = 160;
 /// Most messages that one message replaces at once. Later entries replace the rest of a backlog with its key.
 pub const REPLACED_AT_ONCE_MAX: usize = 16;
-/// Most routing steps to find out whether a message reaches a replacing queue after its delays. A chain of ten TTL queues fits.
+/// Most routing steps to find out whether a message reaches a replacing queue after its delays. A short chain of TTL queues fits.
 pub const LOOK_AHEAD_STEPS_MAX: usize = 1_024;
 /// The first backoff of a new queue. With its jitter, the four waits between five attempts take 67 to 90 s.
 pub const BACKOFF_INITIAL_DEFAULT: Millis = Millis(6_000);
@@ -220,8 +220,10 @@ pub const DEATHS_MAX: usize = 64;
 /// Dead letters that wait for their target are tried again after this: 1 second.
 pub const BACKLOG_RETRY: Millis = Millis(1_000);
 /// Most dead letters that one round of a queue's backlog retry skips: unroutable or oversized ones, and the first for each full
-/// target. The next round continues after them.
-pub const PASSED_OVER_MAX: u32 = 64;
+/// target. The next round continues after them. Within this range, the limit is what passes the backlog in [`BACKLOG_ROUNDS`].
+pub const PASSED_OVER_MAX: std::ops::RangeInclusive<usize> = 64..=2_048;
+/// See [`PASSED_OVER_MAX`].
+pub const BACKLOG_ROUNDS: usize = 16;
 /// The longest pause of a consumer whose expired leases keep causing dead letters: 1 hour.
 pub const TIMEOUT_PAUSE_MAX: Millis = Millis(3_600_000);
 /// The shortest and the longest pause of a subscriber whose lease has expired. Between them, the pause lasts for one lease.

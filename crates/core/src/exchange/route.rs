@@ -188,6 +188,29 @@ impl StateMachine {
         );
     }
 
+    /// Whether a message with this route only waits in delay queues, and would reach no queue if its delay ended now.
+    pub(crate) fn ends_in_no_queue(
+        &self,
+        exchange: ExchangeId,
+        message: &NewMessage,
+        routed: &Routed,
+    ) -> bool {
+        let is_delay_queue = |queue: &QueueId| self.existing_queue(*queue).head.settings.is_delay_queue();
+        if !routed.is_delayed
+            || !routed.queues.iter().all(is_delay_queue)
+            || self.rules.has(OldRule::DelayHidesUnroutable)
+        {
+            return false;
+        }
+        let due_now = NewMessage {
+            routing_fields: message.routing_fields.clone(),
+            ..NewMessage::default()
+        };
+        let mut later = Routed::default();
+        self.route_new(exchange, &due_now, &[], &mut later);
+        later.queues.is_empty() && !later.is_cut_short
+    }
+
     /// Whether one of the messages of a publish to a known exchange would reach no queue.
     #[must_use]
     pub fn has_unroutable(&self, publish: &Publish) -> bool {

@@ -30,6 +30,10 @@ const COVERED_ELSEWHERE: &[(OldRule, &str)] = &[
         OldRule::SetupRecordWithinLimit,
         "the_record_of_the_set_up_has_room_beyond_the_parameters_of_clients",
     ),
+    (
+        OldRule::DelayHidesUnroutable,
+        "a_delay_does_not_hide_that_a_mandatory_message_has_no_route",
+    ),
 ];
 
 /// The logs of each released version, from version 1 on.

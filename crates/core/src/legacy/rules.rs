@@ -206,8 +206,11 @@ old_rules! {
         ArrivalOrderReplaces,
         /// One entry replaces all waiting messages with a dedup id.
         BacklogReplacedAtOnce,
-        /// A queue with `discard_dead_letters` drops a dead letter whose target is missing or has no route for it.
+        /// A queue with `discard_dead_letters` drops a dead letter whose target is missing or has no route for it. Others keep it, and
+        /// pass over few at a time.
         UnroutableLettersDropped,
+        /// A delay queue takes a mandatory message that its exchange cannot route.
+        DelayHidesUnroutable,
         /// A queue with `discard_dead_letters` drops a message that its holder has dead-lettered, as it does a rejected one.
         DeadLetterVerdictDiscards,
         /// A new queue has no backoff by default, and RabbitMQ's default overflow also holds for `max_length` and `max_bytes`.

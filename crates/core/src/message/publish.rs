@@ -206,6 +206,14 @@ impl StateMachine {
         Ok(plan)
     }
 
+    /// Takes the capacity that a plan needs from later plans.
+    pub(crate) fn reserve(&self, plan: &Plan<'_>, reservations: &mut Reservations) {
+        for (queue, more) in plan.needs() {
+            reservations.claim(queue, more);
+            self.reserve_for_quotas(reservations, queue, more.bytes.cast_signed());
+        }
+    }
+
     /// The plan of a publish without its duplicates, before capacity is checked.
     fn route_publish<'a>(
         &self,
@@ -280,7 +288,7 @@ impl StateMachine {
                     "{max} steps to route one message"
                 )));
             }
-            if routed.queues.is_empty() {
+            if routed.queues.is_empty() || mandatory && self.ends_in_no_queue(exchange, message, &routed) {
                 if mandatory {
                     let key = message
                         .routing_fields

@@ -99,10 +99,7 @@ impl StateMachine {
             let plan = self.plan_publish(publish, first, bytes, &mut planned.reservations);
             let plan = plan.map_err(refused)?;
             records += plan.copies().map(|(_, copies)| copies.count).sum::<u64>();
-            for (queue, more) in plan.needs() {
-                planned.reservations.claim(queue, more);
-                self.reserve_for_quotas(&mut planned.reservations, queue, more.bytes.cast_signed());
-            }
+            self.reserve(&plan, &mut planned.reservations);
             if records > records_max as u64 {
                 let problem = format!("{records_max} messages by one transaction");
                 return Err(refused(Rejection::LimitExceeded(problem)));

@@ -63,7 +63,7 @@ impl Broker {
         let (name, now) = (new.name, self.wall_time());
         let calendar = Calendar::new(&new.timing, now)?;
         calendar.first_after(now).ok_or_else(calendar::never_occurs)?;
-        let (publish, content) = message::encode(new.target, new.message, self.limits())?;
+        let (publish, content) = message::encode(new.target, new.message, None, self.limits())?;
         let definition = Definition {
             timing: new.timing,
             publish,
@@ -71,7 +71,7 @@ impl Broker {
             skip_if_pending: new.skip_if_pending,
         };
         // The headers of an occurrence must fit too.
-        message::occurrence(&name, &definition, now, self.limits())?;
+        message::occurrence(&name, &definition, now, Some(message::age(now)), self.limits())?;
         let change = ScheduleChange::Set {
             definition,
             owner: self.requester.login().as_owner(),
@@ -115,7 +115,8 @@ impl Broker {
             error => error,
         })?;
         let planned = self.wall_time();
-        let (publish, content) = message::occurrence(name, &schedule.definition, planned, self.limits())?;
+        let (publish, content) =
+            message::occurrence(name, &schedule.definition, planned, None, self.limits())?;
         let (change, content) = if is_schedule_placed(self.groups(), &schedule) {
             let rights = self.requester.rights_on_leader()?;
             self.root()

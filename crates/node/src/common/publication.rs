@@ -193,10 +193,14 @@ impl<'a> Encoder<'a> {
                 dedup_id.clear();
             } else {
                 let marks = (!self.encoding.ignores_marks).then(|| content.dedup_marks(publication.marks));
-                let has_origin = marks.is_some_and(DedupMarks::is_retry);
-                match (!has_origin).then(|| content.dedup_id_of_retry()).flatten() {
+                let marks = marks.unwrap_or_default();
+                // A cancel must name the id of its messages.
+                let lacks_origin = !marks.is_retry() && !content.is_cancel();
+                match lacks_origin.then(|| content.dedup_id_of_retry()).flatten() {
+                    // That id would count in every queue.
+                    Some(_) if marks.is_of_plugin => dedup_id.clear(),
                     Some(of_retry) => *dedup_id = of_retry,
-                    None => marks.unwrap_or_default().append_to(dedup_id),
+                    None => marks.append_to(dedup_id),
                 }
             }
         }
@@ -329,6 +333,27 @@ mod tests {
             routing_fields(Target::Queue(queue("q")), with_header(), &["other"]),
             None
         );
+    }
+
+    #[test]
+    fn a_retry_counter_changes_neither_a_cancel_nor_the_reach_of_a_plugin_key() {
+        let dedup_id = |headers: &[(&str, &str)]| {
+            let all = headers.iter().chain(&[("retry_count", "1")]);
+            let content = Content {
+                dedup_id: "order-1".to_owned(),
+                headers: all
+                    .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                    .collect(),
+                amqp_properties: Bytes::from_static(&[0, 0]),
+                ..Content::default()
+            };
+            routing_fields(Target::Queue(queue("q")), content, &[])
+                .unwrap()
+                .dedup_id
+        };
+        assert_eq!(dedup_id(&[(command::DEDUP_CANCEL_HEADER, "true")]), "order-1");
+        assert_eq!(dedup_id(&[("x-deduplication-header", "order-1")]), "");
+        assert!(dedup_id(&[]).starts_with("order-1#"));
     }
 
     #[test]

@@ -19,7 +19,7 @@ use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueId, QueueName, Reque
 use quorate_core::limits::CONTENT_BYTES_MAX;
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{Cursor, Droppable, Excess, Export, Inventory, PartitionUse};
-use quorate_core::schedule::{OccurrenceResult, Schedule};
+use quorate_core::schedule::{OccurrenceResult, Previews, Schedule};
 use quorate_core::stream::Backlog;
 use quorate_core::{ConsumerView, LeaseHolders, StateMachine};
 use serde::de::DeserializeOwned;
@@ -174,7 +174,7 @@ queries! {
     query_untaken Untaken(replica, id: Option<RequestId>, schedule: Schedule, publish: Publish, bytes: u32) -> Option<OccurrenceResult> {
         let preview = |state: &StateMachine| match id.is_some_and(|id| state.knows_request(id)) {
             true => Ok(None),
-            false => state.preview_occurrence(&schedule, &publish, bytes),
+            false => state.preview_occurrence(&schedule, &publish, bytes, &mut Previews::default()),
         };
         match replica.member().read_state(preview).await?? {
             // Dedup ids expire only with an entry.

@@ -44,7 +44,9 @@ use crate::event::Change;
 use crate::exchange::{ExchangeId, Flow, Headers, Keys, NO_HEADERS, Routed};
 use crate::ids::{ExchangeName, Millis, QueueId, QueueName, Timestamp};
 use crate::legacy::OldRule;
-use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
+use crate::limits::{
+    BACKLOG_RETRY, BACKLOG_ROUNDS, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX,
+};
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
 use crate::message::dedup::Arrival;
@@ -530,11 +532,18 @@ impl StateMachine {
 
     /// Goes on behind a dead letter that must wait. One that joins a line is not looked at again, and so does not count.
     fn pass_over(&mut self, queue: QueueId, position: u64, full_target: Option<QueueId>, passed_over: u32) {
+        let (least, most) = PASSED_OVER_MAX.into_inner();
+        let most = if self.rules.has(OldRule::UnroutableLettersDropped) {
+            least
+        } else {
+            most
+        };
         let backlog = &mut self.existing_queue_mut(queue).backlog;
+        let passed_over_max = (backlog.len() / BACKLOG_ROUNDS).clamp(least, most);
         backlog.set_full_target(position, full_target);
         if backlog.next_retried(position) != Some(position) {
             self.retry_now(queue, position + 1, passed_over);
-        } else if passed_over < PASSED_OVER_MAX {
+        } else if (passed_over as usize) < passed_over_max {
             self.retry_now(queue, position + 1, passed_over + 1);
         } else {
             self.retry_later(queue, position);

@@ -239,7 +239,7 @@ impl StateMachine {
     /// in another placement, so it asks for few others: those that this round may pass over, and the next ones, which
     /// may be free to go.
     pub(super) fn locate_backlog(&mut self, id: QueueId, from: u64) {
-        let (backlog, count) = (&self.existing_queue(id).backlog, PASSED_OVER_MAX as usize + 1);
+        let (backlog, count) = (&self.existing_queue(id).backlog, PASSED_OVER_MAX.start() + 1);
         let retried = std::iter::successors(Some(from), |last| backlog.next_retried(last + 1));
         let next = backlog.range(from..).copied();
         self.read_for_retry(id, retried.take(count).chain(next.take(count)).collect());

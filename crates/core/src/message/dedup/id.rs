@@ -5,9 +5,9 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::age::FirstPublish;
 use crate::effect::Leased;
 use crate::ids::{MessageId, Timestamp};
 use crate::legacy::{OldRule, Rules};
@@ -37,17 +37,9 @@ pub struct DedupMarks {
 /// The delivery that a message was published from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    first_publish: FirstPublish,
+    pub(super) first_publish: FirstPublish,
     /// A digest of the delivered copy. A redelivery has the same one. Zero = the origin gives only an age.
     copy: u64,
-}
-
-/// When a message, or the one that it retries, was first published. Later ones are greater. Persisted in snapshots and moves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct FirstPublish {
-    pub(crate) at: Timestamp,
-    /// As in the group in which it was published, so no move changes it.
-    message: MessageId,
 }
 
 /// A parsed dedup id.
@@ -68,10 +60,10 @@ impl DedupMarks {
         Self { request, ..self }
     }
 
-    /// Sets [`body`](Self::body).
+    /// Sets [`body`](Self::body). Two bodies differ if their `variant` does.
     #[must_use]
-    pub fn with_body(self, body: Option<&[u8]>) -> Self {
-        let body = body.map(xxh3_64);
+    pub fn with_body(self, body: Option<&[u8]>, variant: u64) -> Self {
+        let body = body.map(|body| xxh3_64_with_seed(body, variant));
         Self { body, ..self }
     }
 
@@ -109,12 +101,15 @@ impl Origin {
     /// The origin of a delivery. `inherited` is the one that its message was published with.
     #[must_use]
     pub fn of(leased: &Leased, inherited: Option<Self>) -> Self {
-        let own = FirstPublish::new(leased.published_at, leased.message);
+        let own = FirstPublish {
+            at: leased.published_at,
+            message: leased.message.unmarked(),
+        };
         let died_at = leased.dead_letter.as_ref().map(|letter| letter.at);
         let mut copy = Vec::new();
         encode_into(&(own.message, &leased.queue, died_at), &mut copy);
         Self {
-            first_publish: own.or_earlier(inherited),
+            first_publish: inherited.map_or(own, |origin| own.or_earlier(origin.first_publish)),
             copy: xxh3_64(&copy),
         }
     }
@@ -122,9 +117,9 @@ impl Origin {
     /// The origin of a message that the broker publishes late, or again. `at` is cluster time.
     #[must_use]
     pub fn of_age(at: Timestamp, message: MessageId) -> Self {
-        let first_publish = FirstPublish::new(at, message);
+        let message = message.unmarked();
         Self {
-            first_publish,
+            first_publish: FirstPublish { at, message },
             copy: 0,
         }
     }
@@ -163,23 +158,6 @@ impl fmt::Display for Origin {
             message: MessageId { index, number },
         } = self.first_publish;
         write!(f, "{:x}-{index:x}-{number:x}-{:x}", at.0, self.copy)
-    }
-}
-
-impl FirstPublish {
-    pub(crate) fn new(at: Timestamp, message: MessageId) -> Self {
-        let (_, message) = message.unmarked().split();
-        Self { at, message }
-    }
-
-    /// That of an origin, which cannot make a message newer than it is.
-    pub(crate) fn or_earlier(self, origin: Option<Origin>) -> Self {
-        origin.map_or(self, |origin| origin.first_publish.min(self))
-    }
-
-    /// A message is never older than itself, although a move may have shifted one of the two times.
-    pub(crate) fn is_before(self, other: Self) -> bool {
-        self < other && self.message != other.message
     }
 }
 

@@ -10,6 +10,7 @@
 //! one of them [replaces](replace), and then only its [marks](id) can show a repeat. A queue with a `dedup_header` does not use its
 //! window for messages with that header. Their ids are taken while a message with the same id is ready, delayed or leased.
 
+mod age;
 pub(crate) mod id;
 mod newest;
 mod replace;
@@ -36,6 +37,7 @@ use id::DedupId;
 pub(crate) use newest::{Newest, NewestByKey};
 use replace::PendingReplacements;
 pub(crate) use replace::Succession;
+use transit::Meaning;
 pub(crate) use transit::{Arrival, KeysInTransit, Transit};
 use window::PendingWindow;
 pub(crate) use window::{DedupEntry, Original, Span, Window};
@@ -61,8 +63,8 @@ pub(crate) struct DedupHits {
     known_to_queues: Vec<(u32, QueueId, Original)>,
     /// Messages that the exchange must remember, each with the first queue that accepts it.
     new: Vec<(u32, QueueId)>,
-    /// Messages whose id is a key for one of their targets, and so for the others.
-    keys: BTreeSet<u32>,
+    /// Messages whose id may be a key for one of their targets, and so for the others.
+    keys: BTreeMap<u32, Meaning>,
     /// The duplicates that queues accept in order to pass them on.
     passed_on: BTreeSet<(QueueId, u32)>,
 }
@@ -74,8 +76,8 @@ enum Comparison<'a> {
     Never,
     /// The ids in its window, with this text.
     Window(&'a str),
-    /// The ids of its ready, delayed and leased messages, with this text.
-    Queued(&'a str),
+    /// The ids of its ready, delayed and leased messages. A retry is published while the message that it retries is still leased.
+    Queued { key: &'a str, is_retry: bool },
 }
 
 impl NewMessage {
@@ -121,10 +123,16 @@ impl StateMachine {
             shortened: false,
         };
         let may_delay = |queue: &QueueId| self.existing_queue(*queue).may_delay(message.ttl);
-        let is_key = (queues.len() > 1 || plan.dedup_hits.exchange.is_some() || queues.iter().any(may_delay))
-            && self.is_key_for(queues.iter().copied(), message.ttl, &fields.routing_key, headers);
-        plan.dedup_hits.keys.extend(is_key.then_some(place));
-        let identity = DedupId::under(self.rules, dedup_id).identity(is_key);
+        let meaning =
+            match queues.len() > 1 || plan.dedup_hits.exchange.is_some() || queues.iter().any(may_delay) {
+                true => self.meaning_for(queues.iter().copied(), message.ttl, &fields.routing_key, headers),
+                false => Meaning::Message,
+            };
+        let may_be_key = meaning != Meaning::Message;
+        plan.dedup_hits
+            .keys
+            .extend(may_be_key.then_some((place, meaning)));
+        let identity = DedupId::under(self.rules, dedup_id).identity(may_be_key);
         let in_exchange = plan.dedup_hits.exchange.zip(identity);
         if let Some((exchange, identity)) = in_exchange
             && let Some(known) = self.known_to_exchange(exchange, identity, pending_ids)
@@ -144,6 +152,7 @@ impl StateMachine {
         };
         let (mut first_taking, mut hits, mut passed_on) = (None, Vec::new(), Vec::new());
         for &queue in queues {
+            let is_key = self.is_key_in(queue, message.ttl, meaning);
             let comparison = self.comparison_of_new(queue, message, is_key);
             match (self.known_to_queue(queue, comparison, pending_ids), comparison) {
                 (Some(known), Comparison::Window(_))
@@ -156,7 +165,7 @@ impl StateMachine {
                     not_taken.insert((queue, place));
                     continue;
                 }
-                (None, Comparison::Window(text) | Comparison::Queued(text)) => {
+                (None, Comparison::Window(text) | Comparison::Queued { key: text, .. }) => {
                     let pending = pending_ids.queues.entry(queue).or_default();
                     pending.note(text, as_original(queue));
                 }
@@ -197,8 +206,10 @@ impl StateMachine {
         let id = DedupId::under(self.rules, dedup_id);
         match &settings.dedup_header {
             Some(name) if !settings.replaces() && (id.marks.is_of_plugin || has_header(name)) => {
-                // A retry is published while the message that it retries is still leased.
-                Comparison::Queued(if id.marks.is_retry() { id.text } else { id.key })
+                Comparison::Queued {
+                    key: id.key,
+                    is_retry: id.marks.is_retry(),
+                }
             }
             _ => (id.identity(is_key || settings.replaces())).map_or(Comparison::Never, Comparison::Window),
         }
@@ -223,16 +234,17 @@ impl StateMachine {
     ) -> Option<Original> {
         let queue = self.existing_queue(id);
         let (span, pending) = (queue.head.settings.dedup(), pending_ids.queues.get(&id));
-        let dedup_id = match comparison {
+        let (dedup_id, is_retry) = match comparison {
             Comparison::Never => return None,
             Comparison::Window(identity) => return self.known(&queue.dedup, span, identity, pending),
-            Comparison::Queued(dedup_id) => dedup_id,
+            Comparison::Queued { key, is_retry } => (key, is_retry),
         };
         // The last is enough: while it was in the queue, no publish added another.
         let last = self.last_with_dedup_id(id, dedup_id);
         let last = last.filter(|position| !pending_ids.leaving.contains(&(id, *position)));
         let live = last.and_then(|position| queue.records.get(position));
         let live = live.filter(|record| !matches!(record.state, State::Dead { .. }));
+        let live = live.filter(|record| !is_retry || record.lease().is_none());
         let queued = live.map(|record| Original {
             first: record.id,
             state: MessageState::of(&record.state),
@@ -298,7 +310,8 @@ impl StateMachine {
             return;
         }
         let message = &plan.messages[place as usize];
-        let is_key = plan.dedup_hits.keys.contains(&place);
+        let meaning = plan.dedup_hits.keys.get(&place).copied().unwrap_or_default();
+        let is_key = self.is_key_in(queue, message.ttl, meaning);
         let transit = match plan.dedup_hits.passed_on.contains(&(queue, place)) {
             true => Transit::Duplicate,
             false if is_key => Transit::Checked,
@@ -362,7 +375,7 @@ impl StateMachine {
         }
         for (place, queue) in &dedup_hits.new {
             let dedup_id = plan.messages[*place as usize].dedup_id().unwrap_or_default();
-            let identity = DedupId::under(self.rules, dedup_id).identity(dedup_hits.keys.contains(place));
+            let identity = DedupId::under(self.rules, dedup_id).identity(dedup_hits.keys.contains_key(place));
             let message = plan.id(self.index, *place);
             let remembered = DedupEntry::new(identity.unwrap_or_default().into(), message, *queue, self.now);
             self.change_exchange_window(id, |exchange| {

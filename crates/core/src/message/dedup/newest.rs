@@ -1,6 +1,6 @@
 //! The newest message wins: a queue that replaces removes an older message that arrives after a newer one or a cancel.
 //!
-//! A message is older if it was [first published](FirstPublish) earlier. While the newest message of a key is in the queue, its
+//! A message is older if it was [first published](Age) earlier. While the newest message of a key is in the queue, its
 //! record shows that. Afterwards the queue remembers it, for its dedup window and its last `dedup_max_ids` keys. It also goes on remembering a key while
 //! it holds a message with that key, or one is [in transit](super::transit), so no delay is too long.
 
@@ -10,7 +10,8 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use super::id::{DedupId, FirstPublish};
+use super::age::Age;
+use super::id::DedupId;
 use crate::ids::{MessageId, QueueId, Timestamp};
 use crate::legacy::OldRule;
 use crate::limits::{DEDUP_FORGOTTEN_AT_ONCE, DEDUP_SWEEP, REPLACED_AT_ONCE_MAX};
@@ -24,8 +25,7 @@ const EXAMINED_MAX: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Newest {
     key: Arc<str>,
-    pub(crate) message: MessageId,
-    pub(crate) first_publish: FirstPublish,
+    pub(crate) age: Age,
     /// When it was last written.
     written_at: Timestamp,
     /// The queue may still hold older messages with the key, and delivers nothing until later entries have replaced them.
@@ -44,11 +44,6 @@ pub(crate) struct NewestByKey {
 }
 
 impl Record {
-    pub(crate) fn first_publish(&self) -> FirstPublish {
-        let origin = self.dedup_id().and_then(|id| DedupId::parse(id).marks.origin);
-        FirstPublish::new(self.published_at, self.id).or_earlier(origin)
-    }
-
     /// The key under which it replaces, and is replaced.
     pub(super) fn replacement_key(&self) -> Option<&str> {
         DedupId::parse(self.dedup_id()?).replacement_key()
@@ -61,13 +56,14 @@ impl Queue {
         let key = record
             .replacement_key()
             .filter(|_| !mutant!("older-replaces-newer"))?;
-        let first_publish = record.first_publish();
+        let age = record.age();
         let queued = self.lookup.replaceable(key, true).take(REPLACED_AT_ONCE_MAX);
         let queued = queued.filter_map(|position| self.records.get(position));
-        let remembered = self.newest.get(key);
-        (queued.map(|other| (other.first_publish(), other.id)))
-            .chain(remembered.map(|newest| (newest.first_publish, newest.message)))
-            .find_map(|(other, message)| first_publish.is_before(other).then_some(message))
+        let remembered = self.newest.get(key).map(|newest| newest.age);
+        let mut known = queued.map(Record::age).chain(remembered);
+        known
+            .find(|other| age.is_before(*other))
+            .map(|newer| newer.message)
     }
 
     /// When the key expires that it has remembered longest, rounded up as the end of a window is.
@@ -112,13 +108,10 @@ impl StateMachine {
     pub(crate) fn replace_backlog(&mut self, id: QueueId) {
         let queue = self.existing_queue(id);
         let newest = queue.newest.first_replacing().clone();
-        let is_older = |position: &u64| {
-            let first_publish = self.record(id, *position).first_publish();
-            first_publish.is_before(newest.first_publish)
-        };
+        let is_older = |position: &u64| self.record(id, *position).age().is_before(newest.age);
         let older = queue.lookup.replaceable(&newest.key, true).find(is_older);
         match older {
-            Some(position) => self.replace_at(id, position, newest.message),
+            Some(position) => self.replace_at(id, position, newest.age.message),
             None => self.write_newest(
                 id,
                 Newest {
@@ -133,7 +126,7 @@ impl StateMachine {
     pub(crate) fn merge_newest(&mut self, id: QueueId, mut newest: Newest) {
         if let Some(known) = self.existing_queue(id).newest.get(&newest.key) {
             let is_replacing = newest.is_replacing || known.is_replacing;
-            if newest.first_publish.is_before(known.first_publish) {
+            if newest.age.is_before(known.age) {
                 newest = known.clone();
             }
             newest.is_replacing = is_replacing;
@@ -188,8 +181,7 @@ impl StateMachine {
         };
         let newest = Newest {
             key: record.shared_part_of_dedup_id(key),
-            message: record.id,
-            first_publish: record.first_publish(),
+            age: record.age(),
             written_at: self.now,
             is_replacing,
         };

@@ -183,8 +183,14 @@ impl StateMachine {
                 } else {
                     tally
                 };
-                let replaced = pending.insert((id, key.into()), waiting);
-                let replaced = replaced.unwrap_or_else(|| queue.freed_by(key, self.rules));
+                let left_waiting =
+                    (pending.entry((id, key.into()))).or_insert_with(|| queue.freed_by(key, self.rules));
+                let mut replaced = std::mem::replace(left_waiting, waiting);
+                // It may be outdated, and then frees no more than its own room.
+                if dedup_id.is_some_and(|it| it.marks.origin.is_some()) {
+                    replaced = replaced.minus(replaced.beyond(waiting));
+                    *left_waiting = replaced;
+                }
                 freed = freed.plus(replaced).plus(tally.minus(waiting));
             }
             plan.replacing.insert(id, all.beyond(freed));

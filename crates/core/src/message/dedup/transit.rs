@@ -1,6 +1,6 @@
 //! A delayed message is deduplicated, or replaces, when it arrives, and not on its way.
 //!
-//! A message is *in transit* in the delay queue of an exchange, and in a queue that [is used as one](Queue::delays): it waits
+//! A message is *in transit* in the delay queue of an exchange, and in a queue that [may be used as one](Queue::may_delay): it waits
 //! there for its TTL to end, and then goes to the dead-letter target. Such a queue may get a consumer after all. So it accepts a
 //! duplicate that may be none where it goes, passes it on when it expires, and never delivers it.
 //!
@@ -34,6 +34,20 @@ pub(crate) enum Transit {
     Unchecked,
     /// As `Unchecked`, and the message is a duplicate in this queue.
     Duplicate,
+    /// The id is a key, and the message is in a delay queue, which has no window. The next queue checks only its marks.
+    Key,
+}
+
+/// What the dedup id of a message means to its targets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Meaning {
+    /// The same message.
+    #[default]
+    Message,
+    /// A key, because one of them replaces, or leads to a queue that does.
+    Key,
+    /// The routes behind their delays are too long to follow.
+    Unknown,
 }
 
 /// How many messages in transit have each key, by the key's digest.
@@ -45,19 +59,18 @@ pub(crate) struct KeysInTransit(BTreeMap<u64, u64>);
 pub(crate) struct Arrival {
     /// It comes from a delay, and has yet to be deduplicated.
     is_unchecked: bool,
-    /// Its id is a key for one of its targets.
-    is_key: bool,
+    meaning: Meaning,
 }
 
 impl Queue {
-    /// Whether a message with this TTL of its own only waits here for the dead-letter target. A queue whose messages are mostly
-    /// acked is a work queue, also while it has no consumer.
-    pub(super) fn delays(&self, ttl: Millis) -> bool {
+    /// Whether a message that expires here was delayed, and is no failure. A queue whose messages are mostly acked is a work queue,
+    /// also while it has no consumer.
+    fn delays(&self, ttl: Millis) -> bool {
         let totals = &self.head.totals;
         self.may_delay(ttl) && (totals.acked <= totals.dead_lettered || self.head.settings.is_delay_queue())
     }
 
-    /// As [`delays`](Self::delays), whatever it has acked. That decides where an id is a key, which drops no message.
+    /// Whether a message with this TTL of its own may only wait here for the dead-letter target.
     pub(super) fn may_delay(&self, ttl: Millis) -> bool {
         let settings = &self.head.settings;
         let expires = ttl != Millis(0) || settings.message_ttl != Millis(0);
@@ -68,10 +81,12 @@ impl Queue {
 
 impl Original {
     fn is_consumed(self) -> bool {
-        matches!(
-            self.state,
-            MessageState::Leased | MessageState::Gone(RemovalReason::Acked)
-        )
+        self.state == MessageState::Gone(RemovalReason::Acked)
+    }
+
+    /// Whether it has reached the dead-letter target, or may still do so.
+    fn is_on_its_way(self) -> bool {
+        !matches!(self.state, MessageState::Gone(removal) if removal != RemovalReason::DeadLettered)
     }
 }
 
@@ -91,15 +106,16 @@ impl StateMachine {
     /// Whether a queue accepts a duplicate of this original, in order to pass it on.
     pub(super) fn passes_duplicate_on(&self, queue: QueueId, ttl: Millis, original: &Original) -> bool {
         let held = self.existing_queue(queue);
-        let window = |id| self.existing_queue(id).head.settings.dedup_window;
         let is_dropped_later = || {
-            ttl == Millis(0)
-                && self
-                    .only_target(held)
-                    .is_some_and(|it| window(it) >= window(queue))
+            let drops = |target: &Queue| {
+                target.head.settings.dedup_window >= held.head.settings.dedup_window
+                    && !target.may_delay(Millis(0))
+            };
+            let target = self.only_target(held).map(|target| self.existing_queue(target));
+            ttl == Millis(0) && original.is_on_its_way() && target.is_some_and(drops)
         };
         !original.is_consumed()
-            && held.delays(ttl)
+            && held.may_delay(ttl)
             && !self.rules.has(OldRule::DedupOnTheWay)
             && !is_dropped_later()
     }
@@ -116,26 +132,26 @@ impl StateMachine {
     }
 
     /// Takes a duplicate out of the way of a lease. A get may only be a look at a delay queue, so the duplicate then waits for its
-    /// expiry, unless it would hold up its group.
+    /// expiry. One that would hold up its group meanwhile stays in the dead set.
     pub(crate) fn withhold_duplicate(&mut self, queue: QueueId, position: u64) {
-        let can_wait = self.existing_queue(queue).consumers.is_empty()
-            && self.group_name(queue, position).is_empty()
-            && self.record(queue, position).expires_at != Timestamp::NEVER;
-        match can_wait {
-            true => self.change(queue, position, |record| {
-                record.state = State::Delayed {
-                    until: record.expires_at,
-                }
-            }),
-            false => self.remove(queue, position, RemovalReason::Dropped),
+        let record = self.record(queue, position);
+        let until = record.expires_at;
+        let is_for_worker =
+            !self.existing_queue(queue).consumers.is_empty() || self.repeats_consumed(queue, record);
+        if is_for_worker || until == Timestamp::NEVER {
+            self.remove(queue, position, RemovalReason::Dropped);
+        } else if self.group_name(queue, position).is_empty() {
+            self.change(queue, position, |record| record.state = State::Delayed { until });
+        } else {
+            self.die(queue, position, DeadReason::Expired, false);
         }
     }
 
-    /// Whether a dead letter is a duplicate of a message that a worker has taken from its queue.
+    /// Whether a message is a duplicate of one that a worker has acked in its queue.
     pub(crate) fn repeats_consumed(&self, queue: QueueId, letter: &Record) -> bool {
         let arrival = Arrival {
             is_unchecked: letter.is_duplicate_in_transit(),
-            is_key: false,
+            meaning: Meaning::Message,
         };
         (self.original_on_arrival(queue, letter, arrival)).is_some_and(Original::is_consumed)
     }
@@ -167,23 +183,24 @@ impl StateMachine {
             _ if self.rules.has(OldRule::DedupOnTheWay) => return,
             Transit::Duplicate => transit,
             _ if !held.may_delay(ttl) => return,
+            Transit::Checked if held.head.settings.is_delay_queue() => Transit::Key,
             _ if is_checked_later => transit,
             _ => Transit::Checked,
         };
         record.extra_mut().transit = Some(transit);
     }
 
-    /// Whether the dedup id of a message is a key for one of its targets, or for a queue that it reaches from there after a delay.
-    /// A route that is too long to follow counts as such, which drops no message.
-    pub(super) fn is_key_for(
+    /// What the dedup id of a message means to its targets, and to the queues that it reaches from there after a delay.
+    pub(super) fn meaning_for(
         &self,
         targets: impl Iterator<Item = QueueId>,
         ttl: Millis,
         routing_key: &str,
         headers: Headers<'_>,
-    ) -> bool {
+    ) -> Meaning {
+        let mut meaning = Meaning::Message;
         if self.rules.has(OldRule::KeysAreDuplicatesElsewhere) {
-            return false;
+            return meaning;
         }
         let mut ahead = Vec::from_iter(targets.map(|target| (target, ttl, routing_key)));
         let (mut seen, mut routed) = (BTreeSet::new(), Routed::within(LOOK_AHEAD_STEPS_MAX));
@@ -191,9 +208,9 @@ impl StateMachine {
             let queue = self.existing_queue(id);
             let settings = &queue.head.settings;
             if settings.replaces() {
-                return true;
+                return Meaning::Key;
             }
-            if !queue.may_delay(ttl) || !seen.insert(id) {
+            if meaning == Meaning::Unknown || !queue.may_delay(ttl) || !seen.insert(id) {
                 continue;
             }
             let own = settings.dead_letter_routing_key.as_deref().unwrap_or(routing_key);
@@ -206,10 +223,19 @@ impl StateMachine {
                 ahead.extend(routed.queues.iter().map(|next| (*next, Millis(0), own)));
             }
             if routed.is_cut_short || seen.len() > LOOK_AHEAD_STEPS_MAX {
-                return true;
+                meaning = Meaning::Unknown;
             }
         }
-        false
+        meaning
+    }
+
+    /// Whether a target treats an id as a key. In doubt it does, unless it would pass a duplicate on, so that no message is dropped.
+    pub(super) fn is_key_in(&self, queue: QueueId, ttl: Millis, meaning: Meaning) -> bool {
+        match meaning {
+            Meaning::Message => false,
+            Meaning::Key => true,
+            Meaning::Unknown => !self.existing_queue(queue).may_delay(ttl),
+        }
     }
 
     /// How these targets treat the dedup id of a message that leaves a queue for them.
@@ -225,23 +251,34 @@ impl StateMachine {
             Some(transit) => transit != Transit::Checked && reason == DeadReason::Expired,
             None => letter.dedup_id().is_some() && self.existing_queue(queue).head.settings.is_delay_queue(),
         };
-        let is_key = is_unchecked && {
-            let routing_key = fields.and_then(|fields| fields.routing_key.as_deref());
-            let headers = Headers {
-                values: fields.map_or(&NO_HEADERS, |fields| &fields.headers),
-                shortened: true,
-            };
-            let targets = targets.iter().copied();
-            self.is_key_for(targets, Millis(0), routing_key.unwrap_or_default(), headers)
+        let routing_key = fields.and_then(|fields| fields.routing_key.as_deref());
+        let headers = Headers {
+            values: fields.map_or(&NO_HEADERS, |fields| &fields.headers),
+            shortened: true,
         };
-        Arrival { is_unchecked, is_key }
+        let meaning = match letter.transit() {
+            _ if !is_unchecked => Meaning::Message,
+            Some(Transit::Key) => Meaning::Key,
+            _ => self.meaning_for(
+                targets.iter().copied(),
+                Millis(0),
+                routing_key.unwrap_or_default(),
+                headers,
+            ),
+        };
+        Arrival {
+            is_unchecked,
+            meaning,
+        }
     }
 
     /// Whether a target drops a dead letter as a duplicate.
     pub(crate) fn drops_on_arrival(&self, target: QueueId, letter: &Record, arrival: Arrival) -> bool {
         let original = self.original_on_arrival(target, letter, arrival);
-        original
-            .is_some_and(|original| arrival.is_key || !self.passes_duplicate_on(target, Millis(0), &original))
+        original.is_some_and(|original| {
+            self.is_key_in(target, Millis(0), arrival.meaning)
+                || !self.passes_duplicate_on(target, Millis(0), &original)
+        })
     }
 
     /// Deduplicates a dead letter that is about to enter a target, which does not drop it.
@@ -250,8 +287,8 @@ impl StateMachine {
             return;
         }
         let is_duplicate = self.original_on_arrival(target, letter, arrival).is_some()
-            && self.existing_queue(target).delays(Millis(0));
-        let transit = match arrival.is_unchecked && !arrival.is_key {
+            && self.existing_queue(target).may_delay(Millis(0));
+        let transit = match arrival.is_unchecked && !self.is_key_in(target, Millis(0), arrival.meaning) {
             true if is_duplicate => Transit::Duplicate,
             true => Transit::Unchecked,
             false => Transit::Checked,
@@ -271,15 +308,16 @@ impl StateMachine {
             .then_some(original)
     }
 
-    /// The headers of a record are not in memory, so its id counts as that of the target's `dedup_header`.
+    /// The headers of a record are not in memory, so an id that is no key counts as that of the target's `dedup_header`.
     fn comparison_on_arrival<'a>(
         &self,
         target: QueueId,
         letter: &'a Record,
         arrival: Arrival,
     ) -> Comparison<'a> {
+        let is_key = self.is_key_in(target, Millis(0), arrival.meaning);
         match letter.dedup_id().filter(|_| arrival.is_unchecked) {
-            Some(dedup_id) => self.comparison(target, dedup_id, |_| true, arrival.is_key),
+            Some(dedup_id) => self.comparison(target, dedup_id, |_| !is_key, is_key),
             None => Comparison::Never,
         }
     }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::change::{Advance, Attempt, ScheduleChange};
-pub use self::occurrence::{Occurrence, OccurrenceResult, Refusal, ScheduleCounts};
+pub use self::occurrence::{Occurrence, OccurrenceResult, Previews, Refusal, ScheduleCounts};
 use crate::access::Secret;
 use crate::cluster::wall_time::shifted;
 use crate::command::Publish;

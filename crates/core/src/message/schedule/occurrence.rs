@@ -10,6 +10,10 @@ use crate::outcome::{Published, Rejection};
 use crate::queue::State;
 use crate::queue::capacity::Reservations;
 
+/// The room that the [previewed](StateMachine::preview_occurrence) occurrences of one entry will take. It also has the dedup ids of refused ones.
+#[derive(Debug, Default)]
+pub struct Previews(Reservations);
+
 /// A past occurrence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Occurrence {
@@ -89,12 +93,14 @@ impl StateMachine {
         schedule: &Schedule,
         publish: &Publish,
         content_bytes: u32,
+        earlier: &mut Previews,
     ) -> Result<Option<OccurrenceResult>, Rejection> {
         let contents = &[content_bytes];
         if self.is_previous_pending(schedule, publish, contents)? {
             return Ok(Some(OccurrenceResult::Pending));
         }
-        let plan = self.plan_publish(publish, 0, contents, &mut Reservations::default())?;
+        let plan = self.plan_publish(publish, 0, contents, &mut earlier.0)?;
+        self.reserve(&plan, &mut earlier.0);
         // The subscribers of a channel are no route.
         let is_channel = plan.exchange.is_some_and(|name| name.as_str() == PUBSUB_EXCHANGE);
         let is_taken = is_channel || plan.needs().next().is_some();

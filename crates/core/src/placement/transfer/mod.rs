@@ -286,9 +286,10 @@ impl Piece {
                 }
             }
             Self::Marks(_, message, ..) | Self::Transit(_, message, _) => *message = id(*message),
-            Self::Newest(_, newest) => {
-                newest.message = id(newest.message);
-                newest.first_publish.at = time(newest.first_publish.at);
+            Self::Newest(_, Newest { age, .. }) => {
+                age.message = id(age.message);
+                age.first_publish.message = id(age.first_publish.message);
+                age.first_publish.at = time(age.first_publish.at);
             }
             Self::Succession(_, message, succession) => {
                 *message = id(*message);

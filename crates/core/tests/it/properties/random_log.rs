@@ -247,7 +247,7 @@ fn give_dedup_ids(messages: &mut [(NewMessage, u32)]) {
                     origin: Some(crate::support::origin([1, 1_500, 6_000][kind as usize - 3])),
                     ..DedupMarks::default()
                 },
-                6 => DedupMarks::default().with_body(Some(&[(*bytes % 2) as u8])),
+                6 => DedupMarks::default().with_body(Some(&[(*bytes % 2) as u8]), 0),
                 _ => DedupMarks::default(),
             };
             marks.append_to(&mut fields.dedup_id);

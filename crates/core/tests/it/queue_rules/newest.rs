@@ -1,13 +1,16 @@
 //! The newest message wins: beside other queues, after a delay, and against a retry or a repeated request.
 
+use std::assert_matches;
+
 use quorate_core::MachineVersion;
 use quorate_core::command::{
-    Command, DEDUP_CANCEL_HEADER, DedupMarks, DedupMode, ExchangeSettingsPatch, NewMessage, Origin, Overflow,
-    Publish, SettingsPatch, Target, Verdict,
+    Binding, Command, DEDUP_CANCEL_HEADER, DedupMarks, DedupMode, Destination, ExchangeSettingsPatch,
+    NewMessage, Origin, Overflow, Publish, PurgeStates, SettingsPatch, Target, Verdict,
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{MessageId, Millis, Timestamp};
-use quorate_core::limits::REPLACED_AT_ONCE_MAX;
+use quorate_core::limits::{LOOK_AHEAD_STEPS_MAX, REPLACED_AT_ONCE_MAX};
+use quorate_core::outcome::{Outcome, Rejection};
 
 use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
 use crate::streams::stream;
@@ -194,20 +197,8 @@ fn a_message_that_has_waited_for_room_does_not_replace_a_newer_one() {
 #[test]
 fn a_ttl_queue_leaves_deduplication_to_the_queues_behind_it() {
     let mut log = Log::new();
-    log.run(declare_exchange("out", ExchangeSettingsPatch::default()));
-    log.declare(
-        "wait",
-        patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("out"))),
-    );
-    for name in ["mail", "billing"] {
-        log.declare(name, patch!());
-        log.run(Command::Bind(binding("out", name, name)));
-    }
-    let sent = ["mail", "billing", "mail"].map(|name| {
-        let mut message = edit();
-        name.clone_into(&mut message.routing_fields.get_or_insert_default().routing_key);
-        log.put("wait", message)
-    });
+    log.share_ttl_queue();
+    let sent = ["mail", "billing", "mail"].map(|name| log.put("wait", edit_for(name, "")));
     log.pass(100);
     assert_eq!([log.drain("mail"), log.drain("billing")], [[sent[0]], [sent[1]]]);
     assert_eq!((log.counts("wait").dropped, log.counts("wait").dead), (1, 0));
@@ -350,17 +341,9 @@ fn letters_of_two_queues_that_share_an_id_are_both_kept() {
 fn a_look_at_a_ttl_queue_drops_nothing_and_a_worker_gets_no_duplicate() {
     for (verdict, arrived) in [(Verdict::Release, 1), (Verdict::Ack, 0)] {
         let mut log = Log::new();
-        log.run(declare_exchange("out", ExchangeSettingsPatch::default()));
-        log.declare(
-            "wait",
-            patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("out"))),
-        );
+        log.share_ttl_queue();
         for name in ["mail", "billing"] {
-            log.declare(name, patch!());
-            log.run(Command::Bind(binding("out", name, name)));
-            let mut message = edit();
-            name.clone_into(&mut message.routing_fields.get_or_insert_default().routing_key);
-            log.put("wait", message);
+            log.put("wait", edit_for(name, ""));
         }
         let leases = Vec::from_iter(std::iter::from_fn(|| log.get("wait")));
         assert_eq!(leases.len(), 1);
@@ -403,4 +386,213 @@ fn a_key_is_forgotten_after_the_dedup_window() {
         );
         assert_eq!(log.drain("reindex").len(), delivered);
     }
+}
+
+fn edit_for(routing_key: &str, group: &str) -> NewMessage {
+    let mut message = edit();
+    let fields = message.routing_fields.get_or_insert_default();
+    (fields.routing_key, fields.group) = (routing_key.to_owned(), group.to_owned());
+    message
+}
+
+impl Log {
+    /// Declares the TTL queue `wait`, which routes to `mail` and `billing` by their names.
+    fn share_ttl_queue(&mut self) {
+        self.run(declare_exchange("out", ExchangeSettingsPatch::default()));
+        let settings = patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("out")));
+        self.declare("wait", settings);
+        for name in ["mail", "billing"] {
+            self.declare(name, patch!());
+            self.run(Command::Bind(binding("out", name, name)));
+        }
+    }
+}
+
+#[test]
+fn a_ttl_queue_drops_nothing_after_an_ack_or_during_a_look() {
+    let mut log = Log::new();
+    log.share_ttl_queue();
+    log.publish("wait", &[0]);
+    log.drain("wait");
+    log.put("wait", edit_for("mail", ""));
+    let _look = log.get("wait").unwrap();
+    let second = log.put("wait", edit_for("billing", ""));
+    log.pass(100);
+    assert_eq!(log.drain("billing"), [second]);
+}
+
+#[test]
+fn a_look_at_a_ttl_queue_keeps_a_duplicate_that_has_a_group() {
+    let mut log = Log::new();
+    log.share_ttl_queue();
+    for name in ["mail", "billing"] {
+        log.put("wait", edit_for(name, name));
+    }
+    assert_eq!(std::iter::from_fn(|| log.get("wait")).count(), 1);
+    assert_eq!((log.counts("wait").dropped, log.counts("wait").dead), (0, 1));
+}
+
+#[test]
+fn a_ttl_queue_before_a_shared_one_passes_a_duplicate_on() {
+    let mut log = Log::new();
+    log.share_ttl_queue();
+    log.declare("first", delaying(100, "wait"));
+    log.put("first", edit());
+    log.put("first", edit());
+    assert_eq!(log.counts("first").ready, 2);
+}
+
+#[test]
+fn a_message_arrives_although_one_with_its_id_was_purged_on_its_way() {
+    let mut log = Log::new();
+    log.declare("mail", patch!());
+    log.declare("wait", delaying(100, "mail"));
+    log.put("wait", edit());
+    log.run(Command::PurgeQueue {
+        name: queue("wait"),
+        states: PurgeStates::WAITING,
+    });
+    let again = log.put("wait", edit());
+    log.pass(100);
+    assert_eq!(log.drain("mail"), [again]);
+}
+
+#[test]
+fn a_route_that_is_too_long_to_follow_is_decided_at_its_end() {
+    for (settings, arrives) in [(patch!(), 0), (replacing(), 1)] {
+        let mut log = Log::new();
+        let names = Vec::from_iter((0..LOOK_AHEAD_STEPS_MAX / 4).map(|number| format!("x{number}")));
+        for name in &names {
+            log.run(declare_exchange(name, ExchangeSettingsPatch::default()));
+        }
+        for [from, to] in names.array_windows() {
+            let destination = Destination::Exchange(exchange(to));
+            log.run(Command::Bind(Binding {
+                destination,
+                ..binding(from, "unused", "mail")
+            }));
+        }
+        log.declare("mail", settings);
+        log.run(Command::Bind(binding(names.last().unwrap(), "mail", "mail")));
+        log.declare(
+            "wait",
+            patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("x0"))),
+        );
+        let sent = [(); 2].map(|()| log.put("wait", edit_for("mail", "")));
+        log.pass(100);
+        assert_eq!(
+            (log.drain("mail"), log.counts("wait").dead),
+            (vec![sent[arrives]], 0)
+        );
+    }
+}
+
+#[test]
+fn of_two_messages_with_one_origin_the_later_one_wins() {
+    for is_cancel in [false, true] {
+        let mut log = Log::new();
+        log.declare("reindex", replacing());
+        log.declare("wait", delaying(100, "reindex"));
+        log.put("reindex", edit());
+        let leased = log.get("reindex").unwrap();
+        log.put("wait", retry_of(&leased));
+        let mut later = if is_cancel { cancel() } else { edit() };
+        let marks = DedupMarks {
+            origin: Some(Origin::of(&leased, None)),
+            body: Some(1),
+            ..DedupMarks::default()
+        };
+        marks.append_to(&mut later.routing_fields.get_or_insert_default().dedup_id);
+        let later = log.put("reindex", later);
+        log.settle(&[leased], &Verdict::Ack);
+        log.pass(100);
+        assert_eq!(
+            log.drain("reindex"),
+            Vec::from_iter((!is_cancel).then_some(later))
+        );
+    }
+}
+
+#[test]
+fn an_outdated_cancel_makes_no_room() {
+    let mut log = Log::new();
+    log.declare("reindex", patch!(dedup_mode: DedupMode::Replace, length_max: 1));
+    log.put("reindex", edit());
+    let mut outdated = cancel();
+    let marks = DedupMarks {
+        origin: Some(crate::support::origin(1)),
+        ..DedupMarks::default()
+    };
+    marks.append_to(&mut outdated.routing_fields.get_or_insert_default().dedup_id);
+    let batch = Publish::to_queue(queue("reindex"), vec![outdated, message("", 0)]);
+    assert_matches!(
+        log.outcome(Command::Publish(batch)),
+        Err(Rejection::QueueFull { .. })
+    );
+}
+
+#[test]
+fn a_queue_of_the_plugin_exempts_a_retry_only_from_a_leased_message() {
+    let mut log = Log::new();
+    log.declare(
+        "jobs",
+        patch!(dedup_header: Some("x-deduplication-header".to_owned())),
+    );
+    let forwarded = |published_at| {
+        let marks = DedupMarks {
+            is_of_plugin: true,
+            origin: Some(crate::support::origin(published_at)),
+            ..DedupMarks::default()
+        };
+        keyed(KEY, marks)
+    };
+    log.put("jobs", forwarded(1));
+    log.put("jobs", forwarded(2));
+    assert_eq!(std::iter::from_fn(|| log.get("jobs")).count(), 1);
+    log.put("jobs", forwarded(3));
+    assert_eq!(log.counts("jobs").ready, 1);
+}
+
+/// A publish to an exchange of type `x-delayed-message`, which routes the key `reindex` to a queue that replaces.
+fn delayed(log: &mut Log, routing_key: &str, request: &str) -> Outcome {
+    let declared_arguments = Some(r#"{"x-delayed-type":"direct"}"#.to_owned());
+    let settings = ExchangeSettingsPatch {
+        declared_arguments,
+        ..ExchangeSettingsPatch::default()
+    };
+    log.run(declare_exchange("later", settings));
+    log.declare("reindex", replacing());
+    log.run(Command::Bind(binding("later", "reindex", "reindex")));
+    let mut message = edit_for(routing_key, "");
+    message.delay = Millis(100);
+    let dedup_id = &mut message.routing_fields.get_or_insert_default().dedup_id;
+    DedupMarks::default()
+        .with_request(Some(request))
+        .append_to(dedup_id);
+    let target = Target::Exchange {
+        name: exchange("later"),
+        mandatory: true,
+    };
+    let messages = vec![message];
+    log.outcome(Command::Publish(Publish { target, messages }))
+}
+
+#[test]
+fn a_repeated_request_through_a_delayed_exchange_does_not_replace_a_newer_message() {
+    let mut log = Log::new();
+    let indexes = ["1", "2", "1"].map(|request| {
+        delayed(&mut log, "reindex", request).unwrap();
+        log.broker.index()
+    });
+    log.pass(100);
+    assert_matches!(log.drain("reindex")[..], [arrived] if arrived.index == indexes[1]);
+}
+
+#[test]
+fn a_delay_does_not_hide_that_a_mandatory_message_has_no_route() {
+    assert_matches!(
+        delayed(&mut Log::new(), "typo", "1"),
+        Err(Rejection::Unroutable { .. })
+    );
+    assert_matches!(delayed(&mut Log::at(MachineVersion(6)), "typo", "1"), Ok(_));
 }

@@ -49,12 +49,16 @@ impl Content {
         let has = |name| self.header(name).is_some();
         let marks = DedupMarks {
             is_of_plugin: self.is_of_amqp() && has(DEDUPLICATION_HEADER) && !has(DEDUP_ID_HEADER),
-            origin: self.origin(&self.dedup_id).or(given.origin),
+            origin: self.origin(&self.dedup_id),
             ..given
         };
-        // A consumer may publish several different messages with the headers of one delivery.
+        // A consumer may publish several different messages with the headers of one delivery. A stream delivers the origin that
+        // it has stored, so only their counters tell its readers' retries apart.
         match marks.is_retry() {
-            true => marks.with_body(Some(&self.body)),
+            true => marks.with_body(
+                Some(&self.body),
+                xxh3_64(self.retry_counters().join(",").as_bytes()),
+            ),
             false => marks,
         }
     }
@@ -62,9 +66,7 @@ impl Content {
     /// The dedup id of an AMQP consumer's retry that has no origin, or under machine version 6, which ignores it. The framework's
     /// headers make the id one of its own, so the retry is no duplicate and replaces nothing.
     pub(crate) fn dedup_id_of_retry(&self) -> Option<String> {
-        let is_counted = |name: &str| name != "retries" || self.headers.contains_key("task");
-        let counts = RETRY_HEADERS.into_iter().filter(|name| is_counted(name));
-        let mut attempt = Vec::from_iter(counts.filter_map(|name| self.header(name).filter(|it| *it != "0")));
+        let mut attempt = self.retry_counters();
         if attempt.is_empty() || !self.is_of_amqp() {
             return None;
         }
@@ -72,6 +74,12 @@ impl Content {
         let suffix = format!("{ATTEMPT_SEPARATOR}{:x}", xxh3_64(attempt.join(",").as_bytes()));
         let end = self.dedup_id.floor_char_boundary(LABEL_BYTES_MAX - suffix.len());
         Some([&self.dedup_id[..end], &suffix].concat())
+    }
+
+    fn retry_counters(&self) -> Vec<&str> {
+        let is_counted = |name: &str| name != "retries" || self.headers.contains_key("task");
+        let counters = RETRY_HEADERS.into_iter().filter(|name| is_counted(name));
+        Vec::from_iter(counters.filter_map(|name| self.header(name).filter(|it| *it != "0")))
     }
 
     /// A replayed or imported message has its id only in a header, and a retry that release 0.6.0 has stored has a longer one.
@@ -121,6 +129,18 @@ mod tests {
             (DEDUPLICATION_HEADER, "a"),
             (DEDUP_ID_HEADER, "order-1")
         ]));
+    }
+
+    #[test]
+    fn retries_that_share_a_stored_origin_differ_by_their_counters() {
+        let origin = format!("3e8-11-2-ff-{:x}", xxh3_64(b"order-1"));
+        let marks = |count| {
+            of_amqp(&[(DEDUP_ORIGIN_HEADER, &origin), ("retry_count", count)])
+                .dedup_marks(DedupMarks::default())
+        };
+        assert!(marks("1").is_retry());
+        assert_eq!(marks("1"), marks("1"));
+        assert_ne!(marks("1"), marks("2"));
     }
 
     #[test]

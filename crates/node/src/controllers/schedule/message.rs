@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_core::command::{self, Target};
-use quorate_core::ids::{ScheduleName, Timestamp};
+use quorate_core::command::{self, Origin, Target};
+use quorate_core::ids::{MessageId, ScheduleName, Timestamp};
 use quorate_core::schedule::Definition;
 
 use super::calendar;
@@ -17,9 +17,12 @@ use crate::common::publication::{Encoder, Encoding, Publication, Publish};
 pub const HEADERS: [&str; 2] = ["x-schedule", "x-scheduled-at"];
 
 /// Encodes one message for the log. Its headers are routing fields too, because its queue may come to need them.
+///
+/// An `age` is the only mark that it can have, and is given once the machine version knows marks.
 pub(crate) fn encode(
     target: Target,
-    message: Publication,
+    mut message: Publication,
+    age: Option<Origin>,
     limits: &Limits,
 ) -> Result<(command::Publish, Bytes), BrokerError> {
     let routed = match &target {
@@ -28,8 +31,11 @@ pub(crate) fn encode(
     };
     let encoding = Encoding {
         routed,
-        ..Encoding::default()
+        ignores_marks: age.is_none(),
     };
+    if let Some(age) = age {
+        message.content.keep_age(age);
+    }
     let mut encoder = Encoder::new(&encoding, limits);
     let publish = encoder.publish(Publish {
         id: None,
@@ -52,15 +58,31 @@ pub(crate) fn stored(definition: &Definition) -> Result<Publication, BrokerError
     })
 }
 
+/// The age of an occurrence that is planned for this cluster time. It has no id before its publish, so the time stands for one.
+pub(crate) fn age(at: Timestamp) -> Origin {
+    Origin::of_age(
+        at,
+        MessageId {
+            index: at.0,
+            number: 0,
+        },
+    )
+}
+
 /// The publish and the content of the occurrence that is planned for this time.
 pub(crate) fn occurrence(
     name: &ScheduleName,
     definition: &Definition,
     planned: Timestamp,
+    age: Option<Origin>,
     limits: &Limits,
 ) -> Result<(command::Publish, Bytes), BrokerError> {
     let mut message = stored(definition)?;
     message.content.is_scheduled = true;
+    // It delays nothing, and may have a form that a new publish must not have.
+    if message.deliver_at <= planned {
+        message.deliver_at = Timestamp(0);
+    }
     for (header, value) in HEADERS
         .into_iter()
         .zip([name.to_string(), calendar::utc_text(planned)])
@@ -68,5 +90,5 @@ pub(crate) fn occurrence(
         message.typed_headers.remove(header);
         message.content.headers.insert(header.to_owned(), value);
     }
-    encode(definition.publish.target.clone(), message, limits)
+    encode(definition.publish.target.clone(), message, age, limits)
 }

@@ -21,12 +21,11 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::MachineVersion;
-use quorate_core::command::{
-    Command, DedupMarks, Origin, Publish, Request, RoutingFields, Settings, Target, dedup_id_without_marks,
-};
-use quorate_core::ids::{MessageId, QueueName, ScheduleName, Timestamp};
+use quorate_core::command::{Command, Publish, Request};
+use quorate_core::ids::{ScheduleName, Timestamp};
 use quorate_core::outcome::Rejection;
-use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, ScheduleChange};
+use quorate_core::schedule::{Advance, Attempt, Next, Previews, Refusal, Schedule, ScheduleChange};
+use tokio::time::Instant;
 
 use super::calendar::{Calendar, never_occurs};
 use super::message;
@@ -53,11 +52,29 @@ const PLACED_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The pause after an occurrence that has found no room.
 const ROOM_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
+/// Those two pauses grow by their length for so many schedules in flight, which limits the rate of retries.
+const WAITING_PER_PAUSE: u32 = 1_000;
+
+/// A search for due schedules walks past those in flight. After one that has found none, each of those adds this to the pause.
+const PAUSE_PER_WAITING: Duration = Duration::from_micros(10);
+
 /// The placed schedules that are being advanced, and those that wait for room. Each future returns its schedule's name.
 #[derive(Default)]
 struct InFlight<'a> {
     names: BTreeSet<ScheduleName>,
     advances: FuturesUnordered<BoxFuture<'a, ScheduleName>>,
+}
+
+impl InFlight<'_> {
+    fn count(&self) -> u32 {
+        self.names.len().try_into().unwrap_or(u32::MAX)
+    }
+
+    /// The pause before a retry. It ends at a multiple of `base`, so that the retries come together, and need few searches.
+    fn pause(&self, base: Duration, now: Timestamp) -> Duration {
+        let elapsed = Duration::from_millis(now.0 % base.as_millis() as u64);
+        (base * (1 + self.count() / WAITING_PER_PAUSE)).saturating_sub(elapsed)
+    }
 }
 
 /// The task of the root's leader.
@@ -82,7 +99,7 @@ impl Scheduler {
             let mut left = ticker::time_until(shard, next, shard.clock.now());
             if left.is_zero() {
                 left = match Box::pin(self.advance_due(&mut in_flight)).await {
-                    Ok(0) => RETRY_PAUSE,
+                    Ok(0) => RETRY_PAUSE + PAUSE_PER_WAITING * in_flight.count(),
                     Ok(_) => Duration::ZERO,
                     Err(error) => {
                         tracing::debug!(%error, "schedules were not advanced");
@@ -130,9 +147,8 @@ impl Scheduler {
             .partition(|schedule| is_schedule_placed(self.root.groups(), schedule));
         for schedule in placed {
             in_flight.names.insert(schedule.name.clone());
-            in_flight
-                .advances
-                .push(Box::pin(self.advance_placed(schedule, now)));
+            let retry_at = Instant::now() + in_flight.pause(PLACED_RETRY_PAUSE, now);
+            (in_flight.advances).push(Box::pin(self.advance_placed(schedule, now, retry_at)));
         }
         let is_large = |schedule: &Schedule| schedule.definition.bytes() > SMALL_BYTES_MAX;
         let is_behind = || {
@@ -151,39 +167,20 @@ impl Scheduler {
             self.propose(Proposal { requests, contents }).await?;
         }
         let (mut proposal, mut weight) = (Proposal::default(), 0);
-        let mut limited = BTreeSet::new();
+        let mut previews = Previews::default();
         for schedule in due {
-            // A preview does not see the other occurrences of this entry, so these take turns.
-            if self
-                .limited_queue_of(&schedule)
-                .is_some_and(|queue| can_wait(&schedule, now) && !limited.insert(queue))
-            {
-                continue;
-            }
-            let mut untaken = None;
-            let mut step = advance(&schedule, now, |planned| {
+            let can_wait = can_wait(&schedule, now);
+            let (mut untaken, mut lacks_room) = (None, false);
+            let mut prepare = |planned| {
                 let (publish, content) = self.occurrence(&schedule, planned)?;
                 weight += content.len();
-                let request = Request {
-                    id: None,
-                    command: Command::Publish(publish.clone()),
-                };
-                let admit = |rights: &Rights<'_>| {
-                    self.root.admit(
-                        rights,
-                        alarm.as_deref(),
-                        &request,
-                        std::slice::from_ref(&content),
-                        None,
-                    )
-                };
-                weight += self.root.groups().access().check_as_owner(&schedule, admit)?;
-                if is_large(&schedule) || can_wait(&schedule, now) {
+                weight += self.admit(&schedule, &publish, &content, alarm.as_deref())?;
+                if is_large(&schedule) || can_wait {
                     let bytes = u32::try_from(content.len()).unwrap_or(u32::MAX);
-                    untaken = match shard
-                        .consensus
-                        .with_state(|state| state.preview_occurrence(&schedule, &publish, bytes))
-                    {
+                    let preview = (shard.consensus).with_state(|state| {
+                        state.preview_occurrence(&schedule, &publish, bytes, &mut previews)
+                    });
+                    untaken = match preview {
                         // The whole advance is refused, and the schedule stays due.
                         Err(Rejection::Moving(_)) => None,
                         result if is_large(&schedule) => result?,
@@ -193,10 +190,19 @@ impl Scheduler {
                 }
                 proposal.contents.extend(untaken.is_none().then_some(content));
                 Ok(publish)
+            };
+            let mut step = advance(&schedule, now, |planned| {
+                prepare(planned).inspect_err(|error| lacks_room = is_lack_of_room(error))
             });
-            if waits_for_room(&schedule, &step, now) {
+            if lacks_room && proposal.requests.is_empty() {
+                previews = Previews::default();
+            } else if lacks_room && !can_wait {
+                // The refusal would be final, so the next entry decides on it, with a preview of its own.
+                break;
+            }
+            if lacks_room && can_wait {
                 in_flight.names.insert(schedule.name.clone());
-                let pause = tokio::time::sleep(ROOM_RETRY_PAUSE);
+                let pause = tokio::time::sleep(in_flight.pause(ROOM_RETRY_PAUSE, now));
                 (in_flight.advances).push(Box::pin(pause.map(move |()| schedule.name.clone())));
                 continue;
             }
@@ -224,19 +230,21 @@ impl Scheduler {
         Ok(count)
     }
 
-    /// The queue that a schedule names, if that can be full.
-    fn limited_queue_of(&self, schedule: &Schedule) -> Option<QueueName> {
-        let Target::Queue(queue) = &schedule.definition.publish.target else {
-            return None;
+    /// Checks an occurrence as a publish of its schedule's owner, and returns the work of that.
+    fn admit(
+        &self,
+        schedule: &Schedule,
+        publish: &Publish,
+        content: &Bytes,
+        alarm: Option<&str>,
+    ) -> Result<usize, BrokerError> {
+        let request = Request {
+            id: None,
+            command: Command::Publish(publish.clone()),
         };
-        let has_limit = |it: &Settings| {
-            it.length_max != 0 || it.bytes_max != 0 || it.ready_max.or(it.ready_bytes_max).is_some()
-        };
-        let is_limited = self
-            .root
-            .groups()
-            .look_at_root(|state| state.settings(queue).is_some_and(has_limit));
-        is_limited.then(|| queue.clone())
+        let contents = std::slice::from_ref(content);
+        let admit = |rights: &Rights<'_>| self.root.admit(rights, alarm, &request, contents, None);
+        self.root.groups().access().check_as_owner(schedule, admit)
     }
 
     pub(crate) async fn propose(&self, proposal: Proposal) -> Result<(), BrokerError> {
@@ -247,7 +255,12 @@ impl Scheduler {
     }
 
     /// Publishes the occurrence to its shard, and records that in the root. After a failure the schedule is still due.
-    async fn advance_placed(&self, schedule: Arc<Schedule>, now: Timestamp) -> ScheduleName {
+    async fn advance_placed(
+        &self,
+        schedule: Arc<Schedule>,
+        now: Timestamp,
+        retry_at: Instant,
+    ) -> ScheduleName {
         let advanced = async {
             let command = Command::ChangeSchedule {
                 name: schedule.name.clone(),
@@ -258,7 +271,7 @@ impl Scheduler {
         };
         if let Err(error) = advanced.await {
             tracing::debug!(%error, schedule = %schedule.name, "a placed schedule was not advanced");
-            tokio::time::sleep(PLACED_RETRY_PAUSE).await;
+            tokio::time::sleep_until(retry_at).await;
         }
         schedule.name.clone()
     }
@@ -289,12 +302,13 @@ impl Scheduler {
         };
         let access = self.root.groups().access();
         let owner = Requester::for_peer(self.root.groups(), access.caller_of(schedule));
+        let can_wait = can_wait(schedule, now);
         match publish_placed_occurrence(
             &owner,
             Some(occurrence_id(self.root.groups(), schedule)),
             schedule,
             (publish, content),
-            can_wait(schedule, now),
+            can_wait,
         )
         .await
         {
@@ -312,48 +326,32 @@ impl Scheduler {
             {
                 Err(error)
             }
+            Err(error) if is_lack_of_room(&error) && can_wait => Err(error),
             Err(error) => {
                 let attempt = Some(Attempt {
                     planned,
                     missed,
                     publish: Err(refusal(&error)),
                 });
-                let step = Advance { attempt, ..step };
-                match waits_for_room(schedule, &step, now) {
-                    true => Err(error),
-                    false => Ok(ScheduleChange::Advance(step)),
-                }
+                Ok(ScheduleChange::Advance(Advance { attempt, ..step }))
             }
         }
     }
 
     fn occurrence(&self, schedule: &Schedule, planned: Timestamp) -> Result<(Publish, Bytes), BrokerError> {
         let groups = self.root.groups();
-        let (mut publish, content) =
-            message::occurrence(&schedule.name, &schedule.definition, planned, groups.limits())?;
-        // However long it has waited, it is older than what was published meanwhile. A shard has its own cluster time.
+        // However long it has waited, it is older than what was published meanwhile.
         let age = groups.look_at_root(|state| {
-            let age = Origin::of_age(
-                state.wall_offset().to_cluster(planned),
-                MessageId { index: 0, number: 0 },
-            );
+            let age = message::age(state.wall_offset().to_cluster(planned));
             (state.machine_version() >= MachineVersion::V7).then_some(age)
         });
-        let origin = age.filter(|_| !is_schedule_placed(groups, schedule));
-        let fields = publish
-            .messages
-            .iter_mut()
-            .filter_map(|it| it.routing_fields.as_deref_mut());
-        for RoutingFields { dedup_id, .. } in fields {
-            if !dedup_id.is_empty() && dedup_id == dedup_id_without_marks(dedup_id) {
-                DedupMarks {
-                    origin,
-                    ..DedupMarks::default()
-                }
-                .append_to(dedup_id);
-            }
-        }
-        Ok((publish, content))
+        message::occurrence(
+            &schedule.name,
+            &schedule.definition,
+            planned,
+            age,
+            groups.limits(),
+        )
     }
 }
 
@@ -367,18 +365,8 @@ fn can_wait(schedule: &Schedule, now: Timestamp) -> bool {
     next.is_none_or(|next| Duration::from_millis(next.0.saturating_sub(now.0)) > 2 * ROOM_RETRY_PAUSE)
 }
 
-fn waits_for_room(schedule: &Schedule, step: &Advance, now: Timestamp) -> bool {
-    let Some(Attempt {
-        publish: Err(Refusal::ByLeader { reason, .. }),
-        ..
-    }) = &step.attempt
-    else {
-        return false;
-    };
-    [Reason::QueueFull, Reason::ResourcesLow]
-        .iter()
-        .any(|it| it.name() == reason)
-        && can_wait(schedule, now)
+fn is_lack_of_room(error: &BrokerError) -> bool {
+    matches!(error.reason(), Reason::QueueFull | Reason::ResourcesLow)
 }
 
 fn refusal(error: &BrokerError) -> Refusal {

@@ -72,7 +72,7 @@ impl Model {
         self.follow_backlogs();
     }
 
-    fn die(&mut self, i: usize, reason: DeadReason, backlog: bool) {
+    pub(super) fn die(&mut self, i: usize, reason: DeadReason, backlog: bool) {
         if !matches!(self.messages[i].state, State::Dead { .. }) {
             self.remember_newest(&self.messages[i].clone());
         }

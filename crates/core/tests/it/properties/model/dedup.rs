@@ -199,13 +199,20 @@ impl Model {
     fn passes_on(&self, queue: QueueId, has_ttl: bool, original: &DedupEntry) -> bool {
         let settings = &self.queues[self.by_id(queue)].settings;
         let target = (settings.dead_letter_queue.as_ref()).and_then(|name| self.queue(name).ok());
-        let is_dropped_later =
-            !has_ttl && target.is_some_and(|q| self.queues[q].settings.dedup_window >= settings.dedup_window);
-        self.delays(queue, has_ttl) && !self.is_consumed(original) && !is_dropped_later
+        let drops = |q: usize| {
+            self.queues[q].settings.dedup_window >= settings.dedup_window
+                && !self.may_delay(self.queues[q].id, false)
+        };
+        let arrives = match self.state_of(original) {
+            MessageState::Gone(removal) => removal == RemovalReason::DeadLettered,
+            _ => true,
+        };
+        let is_dropped_later = !has_ttl && arrives && target.is_some_and(drops);
+        self.may_delay(queue, has_ttl) && !self.is_consumed(original) && !is_dropped_later
     }
 
     fn is_consumed(&self, original: &DedupEntry) -> bool {
-        [MessageState::Leased, MessageState::Gone(RemovalReason::Acked)].contains(&self.state_of(original))
+        self.state_of(original) == MessageState::Gone(RemovalReason::Acked)
     }
 
     /// Whether a dead letter is a duplicate of a message that a worker has taken from its queue.
@@ -237,7 +244,7 @@ impl Model {
 
     /// Deduplicates a dead letter that a queue takes. `is_key` is None unless it comes from a delay.
     pub(super) fn note_arrival(&mut self, letter: &mut Message, is_key: Option<bool>) {
-        let (queue, delays) = (letter.queue, self.delays(letter.queue, false));
+        let (queue, delays) = (letter.queue, self.may_delay(letter.queue, false));
         let transit = match is_key {
             Some(false) if delays && self.original_in(queue, letter, false).is_some() => Transit::Duplicate,
             Some(false) => Transit::Unchecked,

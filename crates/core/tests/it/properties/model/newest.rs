@@ -5,7 +5,9 @@
 //! 3. An older message never replaces or outlives a newer one or a cancel.
 
 use quorate_core::command::RoutingFields;
+use quorate_core::effect::DeadReason;
 use quorate_core::ids::{MessageId, QueueId};
+use quorate_core::outcome::RemovalReason;
 
 use super::{Message, Model, State};
 
@@ -34,8 +36,15 @@ pub(super) enum Transit {
 #[derive(Clone)]
 pub(super) struct Newest {
     key: String,
-    first_publish: (u64, MessageId),
+    age: Age,
     written_at: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Age {
+    first_publish: (u64, MessageId),
+    is_inherited: bool,
+    id: MessageId,
 }
 
 /// The publisher's id, and the marks.
@@ -57,6 +66,10 @@ pub(super) fn parse(dedup_id: &str) -> (&str, Marks) {
 }
 
 impl Marks {
+    pub(super) fn has_origin(&self) -> bool {
+        self.first_publish.is_some()
+    }
+
     /// What a window knows the message by, if anything.
     pub(super) fn identity(&self, is_key: bool) -> Option<&str> {
         if self.is_of_plugin || self.text.is_empty() {
@@ -75,24 +88,34 @@ impl Message {
         Some(self.dedup_id.as_str()).filter(|key| !key.is_empty() && !self.marks.is_of_plugin)
     }
 
-    fn first_publish(&self) -> (u64, MessageId) {
+    fn age(&self) -> Age {
         let own = (self.published_at, self.id);
-        self.marks.first_publish.map_or(own, |first| first.min(own))
+        let inherited = self.marks.first_publish.filter(|first| *first < own);
+        Age {
+            first_publish: inherited.unwrap_or(own),
+            is_inherited: inherited.is_some(),
+            id: self.id,
+        }
     }
 }
 
-fn is_before(one: (u64, MessageId), other: (u64, MessageId)) -> bool {
-    one < other && one.1 != other.1
+/// The attempts of one message are in the order of their own publishes.
+fn is_before(one: Age, other: Age) -> bool {
+    let is_same = one.is_inherited && other.is_inherited && one.first_publish.1 == other.first_publish.1;
+    match is_same || one.first_publish == other.first_publish {
+        true => one.id < other.id,
+        false => one.first_publish < other.first_publish,
+    }
 }
 
 impl Model {
     /// Whether a message only waits in a queue until it expires.
-    pub(super) fn delays(&self, id: QueueId, has_ttl: bool) -> bool {
+    fn delays(&self, id: QueueId, has_ttl: bool) -> bool {
         let gone = &self.queues[self.by_id(id)].gone;
         self.may_delay(id, has_ttl) && gone.acked <= gone.dead_lettered
     }
 
-    fn may_delay(&self, id: QueueId, has_ttl: bool) -> bool {
+    pub(super) fn may_delay(&self, id: QueueId, has_ttl: bool) -> bool {
         (has_ttl || self.queues[self.by_id(id)].settings.message_ttl.0 > 0)
             && self.sends_dead_letters(id)
             && !self.replaces(id)
@@ -140,13 +163,10 @@ impl Model {
     pub(super) fn is_older(&self, queue: QueueId, message: &Message) -> bool {
         let is_live =
             |m: &&Message| m.queue == queue && !matches!(m.state, State::Dead { .. }) && !m.is_outdated;
-        let live = (self.messages.iter().filter(is_live)).map(|m| (m.key(), m.first_publish()));
+        let live = (self.messages.iter().filter(is_live)).map(|m| (m.key(), m.age()));
         let remembered = self.queues[self.by_id(queue)].newest.iter();
-        let mut known =
-            live.chain(remembered.map(|newest| (Some(newest.key.as_str()), newest.first_publish)));
-        known.any(|(key, other)| {
-            key.is_some() && key == message.key() && is_before(message.first_publish(), other)
-        })
+        let mut known = live.chain(remembered.map(|newest| (Some(newest.key.as_str()), newest.age)));
+        known.any(|(key, other)| key.is_some() && key == message.key() && is_before(message.age(), other))
     }
 
     /// Whether a message that is being published may be older than another.
@@ -166,10 +186,10 @@ impl Model {
             return;
         };
         let known = self.queues[q].newest.iter().find(|newest| newest.key == key);
-        let known = known.filter(|known| is_before(message.first_publish(), known.first_publish));
+        let known = known.filter(|known| is_before(message.age(), known.age));
         let newest = Newest {
             key: key.to_owned(),
-            first_publish: known.map_or(message.first_publish(), |known| known.first_publish),
+            age: known.map_or(message.age(), |known| known.age),
             written_at: self.now,
         };
         self.forget_newest(queue, Some(key));
@@ -206,9 +226,12 @@ impl Model {
             .consumers
             .iter()
             .any(|consumer| consumer.queue == message.queue);
-        match has_consumer || !message.group.is_empty() || message.expires_at == u64::MAX {
-            true => self.drop_message(i, quorate_core::outcome::RemovalReason::Dropped),
-            false => self.messages[i].state = State::Delayed(message.expires_at),
+        if has_consumer || self.repeats_consumed(message) || message.expires_at == u64::MAX {
+            self.drop_message(i, RemovalReason::Dropped);
+        } else if message.group.is_empty() {
+            self.messages[i].state = State::Delayed(message.expires_at);
+        } else {
+            self.die(i, DeadReason::Expired, false);
         }
         true
     }

@@ -31,14 +31,17 @@ impl Model {
             if id.is_empty() || marks.is_of_plugin {
                 continue;
             }
-            match waiting
-                .iter()
-                .rev()
-                .find(|(of, other, _)| (*of, other.as_str()) == (queue, id))
-            {
-                Some((.., earlier)) => leaving.extend(*earlier),
-                None => leaving.extend(self.freed_by(queue, id)),
-            }
+            let earlier = (waiting.iter().rev()).find(|(of, other, _)| (*of, other.as_str()) == (queue, id));
+            let freed = earlier.map_or_else(|| self.freed_by(queue, id), |(.., size)| Vec::from_iter(*size));
+            // A retry may be outdated, and then frees no more than its own room.
+            let sure = size
+                .filter(|_| !freed.is_empty())
+                .map(|size| size.min(freed.iter().sum()));
+            let (freed, size) = match marks.has_origin() {
+                true => (Vec::from_iter(sure), sure),
+                false => (freed, size),
+            };
+            leaving.extend(freed);
             waiting.push((queue, id.to_owned(), size));
         }
         let [entered, left] = [&entering, &leaving].map(|sizes| sizes.iter().sum::<u64>());
