@@ -1,11 +1,15 @@
 //! Reads files and standard input.
 
+#[cfg_attr(not(unix), path = "input/pipe_unsupported.rs")]
+mod pipe;
+
 use std::fs::File;
 use std::io::{self, BufRead, Read as _};
 use std::path::Path;
 
 use quorate_values::text;
 
+pub(crate) use self::pipe::Pipe;
 use crate::exit::Failure;
 
 /// Far above the broker's limits for a password and a token.
@@ -20,7 +24,7 @@ pub(crate) fn open(path: &Path) -> Result<Box<dyn io::Read + Send>, Failure> {
 }
 
 /// Opens text, which may be UTF-16.
-pub(crate) fn open_text(path: &Path) -> Result<impl BufRead + Send + use<>, Failure> {
+fn open_text(path: &Path) -> Result<impl BufRead + Send + use<>, Failure> {
     open(path).map(text::decode)
 }
 

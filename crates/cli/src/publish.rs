@@ -1,8 +1,8 @@
 //! `quorate publish`
 
 use std::collections::VecDeque;
-use std::io::{ErrorKind, IsTerminal as _};
-use std::path::Path;
+use std::io::{ErrorKind, IsTerminal as _, Read};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::exit::{Class, Failure, Subject, quoted};
+use crate::input::Pipe;
+use crate::interrupts::Interrupts;
 use crate::message_options::{BODY_BYTES_MAX, MessageOptions, piped_body, read_body, too_large};
 use crate::options::{Context, Options};
 use crate::output::write_error;
@@ -93,23 +95,30 @@ async fn publish(mut args: PublishArgs, context: &Context) -> Result<(), Failure
     }
     if args.lines {
         let path = args.message.file.as_deref().unwrap_or(Path::new("-"));
-        if path == "-" {
-            check_target(&args, context).await?;
-        }
-        return publish_many(&args, lines(path)?, context).await;
+        let Some(pipe) = Pipe::open(path)? else {
+            return publish_many(&args, lines(input::open(path)?, path), None, context).await;
+        };
+        check_target(&args, context).await?;
+        stop_at_interrupt(pipe.clone())?;
+        return publish_many(&args, lines(pipe.clone(), path), Some(&pipe), context).await;
+    }
+    let is_given = args.message.body.is_some() || args.count.is_some() || args.message.cancel;
+    let source = (args.text.as_deref().map(Path::new)).or(args.message.file.as_deref());
+    if source.map_or(!is_given, |source| source == "-") && Pipe::open(Path::new("-"))?.is_some() {
+        check_target(&args, context).await?;
     }
     let body = given_body(&args)?;
     match args.count {
         Some(count) => {
             let bodies = (1..=count).map(|n| Ok((n, body.clone().unwrap_or_else(|| numbered(n, args.size)))));
-            publish_many(&args, bodies, context).await
+            publish_many(&args, bodies, None, context).await
         }
         None if args.message.cancel => publish_one(&args, body.unwrap_or_default(), context).await,
         None => publish_one(&args, body.map_or_else(piped_body, Ok)?, context).await,
     }
 }
 
-/// A line that is read from a pipe is gone for its writer, so none is read for a target that is missing.
+/// What is read from a pipe is gone for its writer, so nothing is read for a target that is missing.
 async fn check_target(args: &PublishArgs, context: &Context) -> Result<(), Failure> {
     let subject = args.subject();
     let describe = async {
@@ -125,6 +134,16 @@ async fn check_target(args: &PublishArgs, context: &Context) -> Result<(), Failu
         }
         _ => Ok(()),
     }
+}
+
+fn stop_at_interrupt(pipe: Pipe) -> Result<(), Failure> {
+    let mut interrupts = Interrupts::listen()?;
+    tokio::spawn(async move {
+        interrupts.next().await;
+        note!("quorate: waiting for the confirms of the lines that were sent");
+        pipe.stop();
+    });
+    Ok(())
 }
 
 /// Another queue would enqueue a cancel, unless it is a delay queue and passes it on. A user who may not see the queue's settings is not stopped.
@@ -156,16 +175,16 @@ fn given_body(args: &PublishArgs) -> Result<Option<Bytes>, Failure> {
 }
 
 /// The lines that are not blank, with their numbers and without their line ends.
-fn lines(path: &Path) -> Result<impl Iterator<Item = Result<(u64, Bytes), Failure>>, Failure> {
-    let lines = text::lines(input::open_text(path)?, BODY_BYTES_MAX as usize);
-    Ok((1..).zip(lines).filter_map(move |(number, line)| match line {
+fn lines(input: impl Read, path: &Path) -> impl Iterator<Item = Result<(u64, Bytes), Failure>> {
+    let lines = text::lines(text::decode(input), BODY_BYTES_MAX as usize);
+    (1..).zip(lines).filter_map(move |(number, line)| match line {
         Ok(line) if line.trim_ascii().is_empty() => None,
         Ok(line) => Some(Ok((number, line.into()))),
         Err(error) if error.kind() == ErrorKind::FileTooLarge => {
             Some(Err(too_large(&format!("line {number}"))))
         }
         Err(error) => Some(Err(input::failed(path)(error))),
-    }))
+    })
 }
 
 async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Result<(), Failure> {
@@ -212,10 +231,11 @@ fn note(subject: &Subject, published: &Published) -> String {
 }
 
 /// Publishes numbered bodies in order, until one fails or cannot be read. Those that were sent by then are still
-/// confirmed and reported.
+/// confirmed and reported. If they come from a pipe, the others that were read are saved.
 async fn publish_many(
     args: &PublishArgs,
     bodies: impl Iterator<Item = Result<(u64, Bytes), Failure>>,
+    pipe: Option<&Pipe>,
     context: &Context,
 ) -> Result<(), Failure> {
     let publisher = context.client.publisher(args.target()).start();
@@ -224,14 +244,14 @@ async fn publish_many(
             unit: if args.lines { "line" } else { "message" },
             ..Tally::default()
         },
-        VecDeque::<(u64, Confirm)>::new(),
+        VecDeque::<(u64, Bytes, Confirm)>::new(),
         Ok(()),
     );
     let (start, mut reported) = (Instant::now(), Instant::now());
     let shows_progress = !context.output.is_json() && (args.lines || std::io::stderr().is_terminal());
-    let mut next_number = 1;
+    let (mut next_number, mut unsent) = (1, Vec::new());
     for (number, body) in bodies.map_while(|body| body.map_err(|failure| input = Err(failure)).ok()) {
-        while let (must_wait, Some((number, confirm))) =
+        while let (must_wait, Some((number, body, confirm))) =
             (confirms.len() > CONFIRMS_KEPT, confirms.front_mut())
         {
             let Some(result) = (if must_wait {
@@ -241,14 +261,18 @@ async fn publish_many(
             }) else {
                 break;
             };
-            tally.add(*number, result);
+            tally.add(*number, body, result);
             confirms.pop_front();
         }
-        if tally.first_error.is_some() {
-            tally.first_unsent = Some(number);
-            break;
+        if tally.first_error.is_some() || pipe.is_some_and(Pipe::is_stopped) {
+            tally.first_unsent.get_or_insert(number);
+            let Some(pipe) = pipe else { break };
+            // Only the lines that are buffered follow.
+            pipe.stop();
+            unsent.push(body);
+            continue;
         }
-        confirms.push_back((number, publisher.send(message(args, body)).await));
+        confirms.push_back((number, body.clone(), publisher.send(message(args, body)).await));
         next_number = number + 1;
         if shows_progress && reported.elapsed() >= PROGRESS_EVERY {
             note!("{} published, at {} {number}", tally.published, tally.unit);
@@ -258,14 +282,23 @@ async fn publish_many(
     if input.is_err() {
         tally.first_unsent = Some(next_number);
     }
-    for (number, confirm) in confirms {
-        tally.add(number, confirm.await);
+    for (number, body, confirm) in confirms {
+        tally.add(number, &body, confirm.await);
     }
     publisher.close().await;
     let elapsed = start.elapsed();
+    tally.unconfirmed.append(&mut unsent);
+    if pipe.is_some() {
+        tally.save_unconfirmed(context)?;
+    }
     match tally.first_error {
         // Nothing was published, so the first error is the whole result.
         Some(error) if tally.published == 0 && (tally.unknown == 0 || error.may_have_applied()) => {
+            if let Some(path) = tally.saved_to.filter(|_| context.output.is_json()) {
+                context
+                    .output
+                    .line(&json!({ "saved_to": path.to_string_lossy() }))?;
+            }
             return Err(Failure::of(args.subject())(error));
         }
         _ => {}
@@ -275,6 +308,7 @@ async fn publish_many(
         || tally.to_text(&args.subject(), elapsed),
     )?;
     match &tally.first_error {
+        None if pipe.is_some_and(Pipe::is_stopped) => Err(Failure::Interrupted),
         None => input.inspect_err(|_| {
             if let Some(stop) = tally.stop_text()
                 && tally.published > 0
@@ -306,6 +340,9 @@ struct Tally {
     published_after_error: u64,
     /// The number of the line or message before which the command stopped.
     first_unsent: Option<u64>,
+    /// The bodies that have failed or were not sent, and the file to which they were saved.
+    unconfirmed: Vec<Bytes>,
+    saved_to: Option<PathBuf>,
     /// `line` or `message`.
     unit: &'static str,
 }
@@ -323,13 +360,15 @@ impl Default for Tally {
             first_failed: 0,
             published_after_error: 0,
             first_unsent: None,
+            unconfirmed: Vec::new(),
+            saved_to: None,
             unit: "message",
         }
     }
 }
 
 impl Tally {
-    fn add(&mut self, number: u64, result: quorate_client::Result<Published>) {
+    fn add(&mut self, number: u64, body: &Bytes, result: quorate_client::Result<Published>) {
         match result {
             Ok(published) => {
                 self.published += 1;
@@ -343,12 +382,29 @@ impl Tally {
                 } else {
                     self.failed += 1;
                 }
+                self.unconfirmed.push(body.clone());
                 self.worst = self.worst.max(Class::of(&error));
                 if self.first_error.is_none() {
                     (self.first_error, self.first_failed) = (Some(error), number);
                 }
             }
         }
+    }
+
+    fn save_unconfirmed(&mut self, context: &Context) -> Result<(), Failure> {
+        if self.unconfirmed.is_empty() {
+            return Ok(());
+        }
+        let path =
+            Pipe::save(&self.unconfirmed).map_err(Failure::io("save the lines that were not confirmed"))?;
+        if !context.output.is_json() {
+            let file = quoted(&path.to_string_lossy());
+            note!(
+                "quorate: saved the lines that were read and not confirmed; publish them with --lines --file {file}"
+            );
+        }
+        self.saved_to = Some(path);
+        Ok(())
     }
 
     fn failure_text(&self, first: &quorate_client::Error) -> String {
@@ -396,6 +452,7 @@ impl Tally {
             "first_failed": self.first_error.as_ref().map(|_| self.first_failed),
             "published_after_error": self.published_after_error,
             "first_unsent": self.first_unsent,
+            "saved_to": self.saved_to.as_ref().map(|path| path.to_string_lossy()),
             "elapsed_ms": json::millis(elapsed),
         })
     }

@@ -1,7 +1,7 @@
 //! `consume` keeps its leases alive, acks only messages that its reader has read, and uses no attempt on exit.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -209,16 +209,55 @@ async fn a_named_reader_that_has_missed_messages_fails() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_publish_to_a_missing_target_takes_nothing_from_its_pipe() -> Result<()> {
     let cluster = with_jobs("60s", "--count 20").await?;
-    for target in ["typo", "--exchange=typo"] {
+    for target in [
+        &["typo", "--lines"][..],
+        &["--exchange=typo", "--lines"],
+        &["typo"],
+    ] {
         let mut consumer = consume(&cluster, &[])?.spawn()?;
         let publisher = Command::new(program::path()?)
-            .args(["publish", target, "--lines"])
+            .arg("publish")
+            .args(target)
             .env("QUORATE_ENDPOINT", cluster.endpoint(0))
             .stdin(consumer.stdout.take().context("it is piped")?)
             .output()?;
         assert_eq!(publisher.status.code(), Some(REFUSED));
         exit_code(&cluster, &mut consumer).await?;
         assert_left(&cluster, 0, 20).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lines_of_a_pipe_that_are_not_confirmed_are_saved() -> Result<()> {
+    let (cluster, folder) = (Cluster::start(1).await?, tempfile::tempdir()?);
+    let client = cluster.client().await?;
+    one(&cluster, "queue declare narrow --max-length 1")?;
+    for (lines, saved) in [("first\n", ""), ("a\nb\nc\n", "a\nb\nc\n")] {
+        let mut publisher = Command::new(program::path()?)
+            .args(["publish", "narrow", "--lines", "--json"])
+            .env("QUORATE_ENDPOINT", cluster.endpoint(0))
+            .env("TMPDIR", folder.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let mut input = publisher.stdin.take().context("it is piped")?;
+        input.write_all(lines.as_bytes())?;
+        if saved.is_empty() {
+            // An interrupt ends it although the pipe stays open.
+            let published =
+                async || (client.describe_queue("narrow").await.ok()?.counts.ready == 1).then_some(());
+            cluster.wait_until("the first line", published).await?;
+            signal(&publisher, "TERM")?;
+            assert_eq!(exit_code(&cluster, &mut publisher).await?, Some(130));
+        }
+        drop(input);
+        let result: serde_json::Value = serde_json::from_slice(&publisher.wait_with_output()?.stdout)?;
+        let file = result["saved_to"]
+            .as_str()
+            .map(std::fs::read_to_string)
+            .transpose()?;
+        assert_eq!(file.unwrap_or_default(), saved);
     }
     Ok(())
 }
