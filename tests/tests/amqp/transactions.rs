@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use lapin::options::BasicAckOptions;
 use lapin::types::AMQPValue;
 use lapin::{Channel, Connection};
-use quorate_client::{Message, Reason};
+use quorate_client::{Binding, Destination, Message, Reason};
 use quorate_test_cluster::Cluster;
 
 use super::{AmqpCluster, consume, declare, next, publish, send, table, text};
@@ -151,5 +151,27 @@ async fn acks_in_several_partitions_are_refused_as_a_whole() -> Result<()> {
     for one in held.chunks(1) {
         ack_all(one).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_a_transaction_must_fit_the_memory_of_its_node() -> Result<()> {
+    let cluster = AmqpCluster::of(Cluster::builder(1).setting("memory-max", "256MiB"), 1).await?;
+    let client = cluster.nodes.client().await?;
+    for number in 0..20 {
+        let queue = format!("copy-{number}");
+        client.declare_queue(&queue).send().await?;
+        client
+            .bind(Binding::new("amq.fanout", Destination::queue(queue)))
+            .await?;
+    }
+    let (connection, _) = cluster.channel(0).await?;
+    let channel = transactional(&connection).await?;
+    for _ in 0..4_100 {
+        let (options, properties) = Default::default();
+        (channel.basic_publish("amq.fanout".into(), "".into(), options, b"", properties)).await?;
+    }
+    let refusal = refusal_of_commit(&channel).await?;
+    ensure!(refusal.contains("copies, not 82000"), "{refusal}");
     Ok(())
 }

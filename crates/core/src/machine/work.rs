@@ -273,6 +273,28 @@ impl StateMachine {
         sessions.map(|session| 1 + self.objects_of_session(session)).sum()
     }
 
+    /// The copies that publishes would make. It stops counting after `steps_max` steps of routing.
+    #[must_use]
+    pub fn copies_of(&self, publishes: &[Publish], steps_max: usize) -> usize {
+        let (mut routed, mut copies) = (Routed::default(), 0);
+        for publish in publishes {
+            let Some(exchange) = (publish.target.exchange()).and_then(|name| self.exchanges.names.get(name))
+            else {
+                copies += publish.messages.len();
+                continue;
+            };
+            for message in &publish.messages {
+                if routed.steps >= steps_max {
+                    return copies;
+                }
+                let extra_keys = publish.target.extra_keys().unwrap_or_default();
+                self.route_new(*exchange, message, extra_keys, &mut routed);
+                copies += routed.queues.len();
+            }
+        }
+        copies
+    }
+
     fn publish_work(&self, publish: &Publish, steps_max: usize) -> usize {
         let Some(name) = publish.target.exchange() else {
             return 0;

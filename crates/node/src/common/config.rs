@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_core::MachineVersion;
 use quorate_core::ids::UserName;
-use quorate_core::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_SETTLEMENTS_MAX};
+use quorate_core::limits::{TRANSACTION_MESSAGES_MAX, TRANSACTION_ROUTES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use quorate_raft::{Clock, LogEngine, Recovery, Transport};
 
 use crate::common::audit::Audit;
@@ -194,6 +194,11 @@ impl Limits {
     /// Maximum messages in the transaction of a connection. Every node plans and applies them in one entry, at about 4 KiB each.
     pub(crate) fn transaction_messages(&self) -> usize {
         (self.connection_bytes / 4_096).clamp(MESSAGES_PER_REQUEST_MAX, TRANSACTION_MESSAGES_MAX)
+    }
+
+    /// Maximum copies that those messages make in their queues, at about 1 KiB each.
+    pub(crate) fn transaction_copies(&self) -> usize {
+        (self.connection_bytes / 1_024).clamp(MESSAGES_PER_REQUEST_MAX, TRANSACTION_ROUTES_MAX)
     }
 
     /// Maximum settlements in that transaction, at about 1 KiB each.
