@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::command::{self, DedupMarks, NewMessage, PUBSUB_EXCHANGE, RoutingFields, Target};
+use quorate_core::command::{self, DedupMarks, NewMessage, Origin, PUBSUB_EXCHANGE, RoutingFields, Target};
 use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Replacement};
@@ -193,15 +193,19 @@ impl<'a> Encoder<'a> {
                 dedup_id.clear();
             } else {
                 let marks = (!self.encoding.ignores_marks).then(|| content.dedup_marks(publication.marks));
-                let marks = marks.unwrap_or_default();
+                let mut marks = marks.unwrap_or_default();
+                let has_age = marks.is_retry() && marks.origin.is_some_and(Origin::has_age);
                 // A cancel must name the id of its messages.
-                let lacks_origin = !marks.is_retry() && !content.is_cancel();
-                match lacks_origin.then(|| content.dedup_id_of_retry()).flatten() {
+                match (!has_age && !content.is_cancel())
+                    .then(|| content.dedup_id_of_retry())
+                    .flatten()
+                {
                     // That id would count in every queue.
-                    Some(_) if marks.is_of_plugin => dedup_id.clear(),
-                    Some(of_retry) => *dedup_id = of_retry,
-                    None => marks.append_to(dedup_id),
+                    Some(_) if marks.is_of_plugin => marks.origin = Some(Origin::OF_UNKNOWN_AGE),
+                    Some(of_retry) => (*dedup_id, marks) = (of_retry, DedupMarks::default()),
+                    None => marks.origin = marks.origin.filter(|origin| origin.has_age()),
                 }
+                marks.append_to(dedup_id);
             }
         }
         let priority = publication.content.priority;
@@ -352,7 +356,7 @@ mod tests {
                 .dedup_id
         };
         assert_eq!(dedup_id(&[(command::DEDUP_CANCEL_HEADER, "true")]), "order-1");
-        assert_eq!(dedup_id(&[("x-deduplication-header", "order-1")]), "");
+        assert!(dedup_id(&[("x-deduplication-header", "order-1")]).contains(":plugin,origin="));
         assert!(dedup_id(&[]).starts_with("order-1#"));
     }
 

@@ -357,18 +357,13 @@ pub(super) fn outbound_from(
         // A publisher's own header keeps its type.
         for (name, value) in added_headers(content) {
             if field(&properties.headers()?, name).is_none_or(|own| text(own) != value) {
-                properties.change_headers(&[], &table([(name, string(value))]))?;
+                add_if_it_fits(&mut properties, &table([(name, string(value))]))?;
             }
         }
         if !details.annotations.is_empty() {
             let headers = (details.annotations.iter())
                 .filter_map(|(name, value)| Some((name.as_str(), header_of_annotation(value)?)));
-            let mut annotated = properties.clone();
-            annotated.change_headers(&[], &table(headers))?;
-            // A client closes its connection on a larger frame, and could never take the message.
-            if fits_frame(&annotated.encode()) {
-                properties = annotated;
-            }
+            add_if_it_fits(&mut properties, &table(headers))?;
         }
         if !history.deaths.is_empty() {
             deaths::describe(&mut properties, &history, &published)?;
@@ -390,6 +385,16 @@ pub(super) fn outbound_from(
         .and_then(Result::ok)
         .unwrap_or_else(|| without_sections(&content.amqp_properties));
     (short(exchange), short(routing_key), properties)
+}
+
+/// A client closes its connection on a frame that is too large, and could never take the message.
+fn add_if_it_fits(properties: &mut PropertyList<'_>, headers: &FieldTable) -> Result<()> {
+    let mut changed = properties.clone();
+    changed.change_headers(&[], headers)?;
+    if fits_frame(&changed.encode()) {
+        *properties = changed;
+    }
+    Ok(())
 }
 
 /// The headers that a replay and a delivery add to a content, and that its stored properties lack.

@@ -98,6 +98,21 @@ impl DedupMarks {
 }
 
 impl Origin {
+    /// That of a retry that has come without one. Its own retries inherit it.
+    pub const OF_UNKNOWN_AGE: Self = Self {
+        first_publish: FirstPublish {
+            at: Timestamp(0),
+            message: MessageId { index: 0, number: 0 },
+        },
+        copy: 1,
+    };
+
+    /// Whether its first publish is known.
+    #[must_use]
+    pub fn has_age(self) -> bool {
+        self.first_publish != Self::OF_UNKNOWN_AGE.first_publish
+    }
+
     /// The origin of a delivery. `inherited` is the one that its message was published with.
     #[must_use]
     pub fn of(leased: &Leased, inherited: Option<Self>) -> Self {

@@ -7,7 +7,7 @@ use quorate_core::command::{DEDUP_ORIGIN_HEADER, DedupMarks, Origin};
 use quorate_core::effect::Leased;
 use quorate_core::limits::LABEL_BYTES_MAX;
 use quorate_core::placement::ATTEMPT_SEPARATOR;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::Content;
 
@@ -31,7 +31,9 @@ impl Content {
     #[inline]
     pub(crate) fn add_origin(&mut self, leased: &Leased) {
         if let Some(dedup_id) = self.delivered_dedup_id() {
-            let header = Origin::of(leased, self.origin(dedup_id)).to_header(dedup_id);
+            let is_retry = || self.is_of_amqp() && !self.retry_counters().is_empty();
+            let inherited = (self.origin(dedup_id)).or_else(|| is_retry().then_some(Origin::OF_UNKNOWN_AGE));
+            let header = Origin::of(leased, inherited).to_header(dedup_id);
             self.headers.insert(DEDUP_ORIGIN_HEADER.to_owned(), header);
         }
     }
@@ -63,15 +65,24 @@ impl Content {
         }
     }
 
-    /// The dedup id of an AMQP consumer's retry that has no origin, or under machine version 6, which ignores it. The framework's
-    /// headers make the id one of its own, so the retry is no duplicate and replaces nothing.
+    /// The dedup id of an AMQP consumer's retry whose age is unknown, as it is under machine version 6. The framework's
+    /// headers and the body make the id one of its own, so the retry is no duplicate and replaces nothing.
     pub(crate) fn dedup_id_of_retry(&self) -> Option<String> {
         let mut attempt = self.retry_counters();
-        if attempt.is_empty() || !self.is_of_amqp() {
+        let is_known_retry = self
+            .origin(&self.dedup_id)
+            .is_some_and(|origin| !origin.has_age());
+        if !is_known_retry && (attempt.is_empty() || !self.is_of_amqp()) {
             return None;
         }
-        attempt.extend(self.header("id").into_iter().chain([&*self.dedup_id]));
-        let suffix = format!("{ATTEMPT_SEPARATOR}{:x}", xxh3_64(attempt.join(",").as_bytes()));
+        attempt.extend(
+            ["id", DEDUP_ORIGIN_HEADER]
+                .into_iter()
+                .filter_map(|name| self.header(name)),
+        );
+        attempt.push(&self.dedup_id);
+        let digest = xxh3_64_with_seed(&self.body, xxh3_64(attempt.join(",").as_bytes()));
+        let suffix = format!("{ATTEMPT_SEPARATOR}{digest:x}");
         let end = self.dedup_id.floor_char_boundary(LABEL_BYTES_MAX - suffix.len());
         Some([&self.dedup_id[..end], &suffix].concat())
     }
@@ -149,6 +160,20 @@ mod tests {
             |retries| of_amqp(&[("task", "mail"), ("id", "5b0e"), ("retries", retries)]).dedup_id_of_retry();
         assert_eq!(of_celery("0"), None);
         assert!(of_celery("1").is_some() && of_celery("1") != of_celery("2"));
+        let with_body = |body: &'static str| {
+            let content = Content {
+                body: body.into(),
+                ..of_amqp(&[("retry_count", "1")])
+            };
+            content.dedup_id_of_retry()
+        };
+        assert_ne!(with_body("edit 1"), with_body("edit 2"));
+        let unknown = Origin::OF_UNKNOWN_AGE.to_header("order-1");
+        assert!(
+            of_amqp(&[(DEDUP_ORIGIN_HEADER, &unknown)])
+                .dedup_id_of_retry()
+                .is_some()
+        );
         assert_eq!(of_amqp(&[("retries", "3")]).dedup_id_of_retry(), None);
         assert!(of_amqp(&[("retry_count", "1")]).dedup_id_of_retry().is_some());
     }
