@@ -15,7 +15,7 @@ macro_rules! with_reasons { ($declare:ident) => { $declare! {
         "Compare with `quorate queue show {queue}`; change it with `quorate queue update {queue}`.";
     /// The queue has messages, and the call required it to be empty.
     QueueNotEmpty "QUEUE_NOT_EMPTY" Conflict
-        "Empty it with `quorate queue purge {queue}`, or delete it without --if-empty.";
+        "Empty it with `quorate queue purge {queue}` and its kept messages with `quorate queue trim {queue} --all`, or delete it without --if-empty.";
     /// The queue has consumers, and the call required it to be unused.
     QueueInUse "QUEUE_IN_USE" Conflict
         "Stop its consumers, or delete it without --if-unused.";

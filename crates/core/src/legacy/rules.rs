@@ -215,7 +215,7 @@ old_rules! {
         DeadLetterVerdictDiscards,
         /// A new queue has no backoff by default, and RabbitMQ's default overflow also holds for `max_length` and `max_bytes`.
         LosingDefaults,
-        /// A purge of the ready messages also empties the history.
+        /// A purge of the ready messages also empties the history, and a delete with `if_empty` overlooks it.
         PurgeErasesHistory,
         /// Only the highest policy of each kind applies.
         OnePolicyOfEachKind,

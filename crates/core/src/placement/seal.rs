@@ -21,10 +21,9 @@ use crate::legacy::OldRule;
 use crate::limits::CLIENT_TTL;
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
-use crate::message::dedup::{NewestByKey, Window};
 use crate::outcome::Rejection;
 use crate::queue::capacity::Reservations;
-use crate::queue::{Garbage, Queue, Totals};
+use crate::queue::{Queue, Totals};
 
 /// For this long after a queue has left the root, a publish that reaches it counts as routed too early. A later one has come
 /// through an exchange of the root, and is refused for good.
@@ -305,17 +304,7 @@ impl StateMachine {
     pub(super) fn discard_messages(&mut self, id: QueueId) {
         self.defer_delete_of_moved(id);
         self.discard_stream(id);
-        let (mut window, mut newest) = (Window::default(), NewestByKey::default());
-        self.change_queue_window(id, |queue| {
-            (window, newest) = (
-                std::mem::take(&mut queue.dedup),
-                std::mem::take(&mut queue.newest),
-            );
-        });
-        self.garbage
-            .extend((window.ids() > 0).then(|| Box::new(window) as Garbage));
-        self.garbage
-            .extend((newest.len() > 0).then(|| Box::new(newest) as Garbage));
+        self.discard_dedup_state(id);
         self.ttl_extensions.remove(&id);
         self.stop_awaiting_consumers(id);
         self.end_suspects_wait(id);

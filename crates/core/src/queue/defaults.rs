@@ -32,24 +32,17 @@ impl Settings {
         }
     }
 
-    /// The settings that an update names are no longer implied.
+    /// The settings that an update names are no longer implied. A limit on ready messages that no AMQP argument sets rejects.
     pub(crate) fn adopt_named(&mut self, patch: &SettingsPatch) {
-        if self.starts_to_reject(patch) {
+        let mut arguments = patch.arguments.iter().flat_map(|arguments| arguments.keys());
+        let is_own_limit = patch.limits_ready() && !arguments.any(|name| name.starts_with("x-max-length"));
+        if is_own_limit && patch.overflow.is_none() && self.has_implied_overflow.is_some() {
             self.overflow = Overflow::Reject;
             self.has_implied_overflow = None;
         }
         self.has_implied_overflow.take_if(|()| patch.overflow.is_some());
         self.has_implied_backoff
             .take_if(|()| patch.backoff_initial.is_some());
-    }
-
-    /// Of declared settings: whether a patch limits the ready messages where nobody has asked for an overflow, and not by AMQP's arguments.
-    pub(crate) fn starts_to_reject(&self, patch: &SettingsPatch) -> bool {
-        let mut arguments = patch.arguments.iter().flat_map(|arguments| arguments.keys());
-        self.has_implied_overflow.is_some()
-            && patch.overflow.is_none()
-            && (patch.ready_max.flatten().is_some() || patch.ready_bytes_max.flatten().is_some())
-            && !arguments.any(|name| name.starts_with("x-max-length"))
     }
 
     /// Whether neither a declare, an update nor a policy has named the overflow.
@@ -66,5 +59,12 @@ impl Settings {
         self.dead_letter_history
             && self.overflow == Overflow::DropHead
             && !self.arguments.contains_key("x-overflow")
+    }
+}
+
+impl SettingsPatch {
+    /// Whether it sets a limit on the ready messages.
+    pub(crate) fn limits_ready(&self) -> bool {
+        self.ready_max.flatten().is_some() || self.ready_bytes_max.flatten().is_some()
     }
 }

@@ -270,9 +270,8 @@ impl StateMachine {
             self.check_known_empty(id)?;
         }
         let count = self.existing_queue(id).stored().count - self.existing_queue(id).tallies.leased.count;
-        if if_empty && count > 0 {
-            let queue = name.clone();
-            return Err(Rejection::QueueNotEmpty { queue, count });
+        if if_empty {
+            self.check_holds_none(id, count)?;
         }
         if if_unused {
             self.check_unused(id)?;
@@ -293,11 +292,22 @@ impl StateMachine {
     }
 
     pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
-        self.check_known_empty(self.queue_id(name)?)?;
-        match self.existing_queue(self.queue_id(name)?).stored().count {
+        let id = self.queue_id(name)?;
+        self.check_known_empty(id)?;
+        self.check_holds_none(id, self.existing_queue(id).stored().count)
+    }
+
+    /// Refuses the delete of a queue that holds `count` messages, or has some in its history.
+    fn check_holds_none(&self, id: QueueId, count: u64) -> Result<(), Rejection> {
+        let queue = self.existing_queue(id);
+        let kept = match self.rules.has(OldRule::PurgeErasesHistory) {
+            true => 0,
+            false => queue.history_count(),
+        };
+        match count + kept {
             0 => Ok(()),
             count => Err(Rejection::QueueNotEmpty {
-                queue: name.clone(),
+                queue: queue.head.name.clone(),
                 count,
             }),
         }
@@ -310,7 +320,7 @@ impl StateMachine {
         self.cancel_recipients(id);
         self.discard_stream(id);
         self.defer_delete(id, self.existing_queue(id).tallies.all().count, |_| true);
-        self.change_queue_window(id, |queue| queue.dedup.clear());
+        self.discard_dedup_state(id);
         self.unlink_queue(id);
         self.end_suspects_wait(id);
         self.drop_buckets(id);

@@ -294,6 +294,12 @@ impl Queue {
         self.tallies.all().plus(self.streamed())
     }
 
+    /// The acked messages that it keeps.
+    pub(crate) fn history_count(&self) -> u64 {
+        let history = self.stream.as_ref().filter(|_| !self.head.settings.is_stream());
+        history.map_or(0, |history| history.tally.count)
+    }
+
     /// The messages of a queue that is a stream.
     pub(crate) fn streamed(&self) -> Tally {
         let stream = self.stream.as_ref().filter(|_| self.head.settings.is_stream());

@@ -100,7 +100,7 @@ pub(super) async fn delete(call: &Call) -> Answer {
         if_empty: call.asks("if-empty"),
         if_unused: call.asks("if-unused"),
     };
-    call.broker.execute(command).await?;
+    call.broker.propose_delete(None, command).await?;
     done()
 }
 

@@ -47,7 +47,7 @@ impl Broker {
 
     /// Proposes the delete of a queue or a vhost. Returns the number of messages deleted, marked if that is not current.
     #[inline(never)]
-    pub(crate) fn propose_delete(
+    pub fn propose_delete(
         &self,
         id: Option<RequestId>,
         command: Command,
@@ -68,11 +68,24 @@ impl Broker {
                     self.root().confirm_refusal().await?;
                     return Err(moving.into());
                 }
-                let (placed, partial) =
-                    count_placed_and_acked(&self.requester, &self.services.summaries, &command).await?;
+                let count = || {
+                    Box::pin(count_placed_and_acked(
+                        &self.requester,
+                        &self.services.summaries,
+                        &command,
+                    ))
+                };
+                let (placed, partial) = count().await?;
                 let propose = async { self.requester.propose_once(id, command.clone(), Vec::new()).await };
                 let answer = match &if_empty {
-                    Some(asked) => Box::pin(self.requester.when_empty(asked, propose)).await?,
+                    Some(asked) => {
+                        // Its last message may have entered its history since.
+                        let checked_again = async {
+                            count().await?;
+                            propose.await
+                        };
+                        Box::pin(self.requester.when_empty(asked, checked_again)).await?
+                    }
                     None => propose.await?,
                 };
                 match answer {

@@ -235,18 +235,49 @@ impl Policy {
 
     /// For each of RabbitMQ's keys in its definition, the settings that the key gives. The value `reject` of `overflow` is Quorate's.
     fn rabbitmq_keys(&self) -> impl Iterator<Item = &'static [&'static str]> {
-        let ends = self.definition.match_indices(r#"":"#);
-        ends.filter_map(|(end, _)| {
-            let (before, after) = self.definition.split_at(end);
-            let is_nested = before.matches('{').count() > before.matches('}').count() + 1;
-            let (_, key) = before.rsplit_once('"').filter(|_| !is_nested)?;
+        top_level_keys(&self.definition).filter_map(|(key, rest)| {
             let (_, settings) = RABBITMQ_KEYS.iter().find(|(known, _)| *known == key)?;
-            (key != "overflow" || !after.starts_with(r#"":"reject""#)).then_some(*settings)
+            (key != "overflow" || !rest.starts_with(r#""reject""#)).then_some(*settings)
         })
     }
 
     /// A history needs a limit on its size, which only a policy that ends the history can take away.
     fn leaves_to_others(&self, name: &str) -> bool {
         name == "keep_bytes" && self.queue.keep_bytes == Some(0) && self.queue.keep_acked.is_none()
+    }
+}
+
+/// The keys of a compact JSON object, each with the text from its value on. Apply must not depend on a library's parser.
+fn top_level_keys(json: &str) -> impl Iterator<Item = (&str, &str)> {
+    let (mut depth, mut string_start, mut is_escaped) = (0_i64, None, false);
+    json.char_indices().filter_map(move |(index, character)| {
+        match (string_start, character) {
+            (Some(_), _) if is_escaped => is_escaped = false,
+            (Some(_), '\\') => is_escaped = true,
+            (Some(start), '"') => {
+                string_start = None;
+                let rest = json[index + 1..].strip_prefix(':').filter(|_| depth == 1)?;
+                return Some((&json[start..index], rest));
+            }
+            (None, '"') => string_start = Some(index + 1),
+            (None, '{') => depth += 1,
+            (None, '}') => depth -= 1,
+            _ => {}
+        }
+        None
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_in_values_are_not_those_of_the_object() {
+        let json = r#"{"a":"{\"b\":","c":{"d":1},"e":2}"#;
+        assert_eq!(
+            Vec::from_iter(top_level_keys(json).map(|(key, _)| key)),
+            ["a", "c", "e"]
+        );
     }
 }

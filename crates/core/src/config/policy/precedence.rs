@@ -131,14 +131,17 @@ macro_rules! subject {
                     .each_ref()
                     .map(|of_kind| Some(&*of_kind.as_ref()?.policy));
                 let (mut settings, mut overridden, mut by_operator) = (self.clone(), Vec::new(), Vec::new());
-                for of_kind in combined.iter().flatten() {
-                    let patch = self.taken_from(of_kind, &settings, rules);
+                for policy in policies.into_iter().flatten() {
+                    let patch = self.taken_from(policy, &settings, rules);
                     overridden.extend(patch.names());
-                    if of_kind.policy.id.kind == PolicyKind::Operator {
+                    if policy.id.kind == PolicyKind::Operator {
                         by_operator.extend(patch.names().map(str::to_owned));
                     }
                     settings = settings.patched(&patch);
                 }
+                let correction = self.correction(&settings, &combined, rules);
+                overridden.extend(correction.names());
+                settings = settings.patched(&correction);
                 settings.overrides = Some(Box::new(Overrides {
                     policies: policies.map(|policy| Some(policy?.id.name.clone())),
                     declared: self.patch_of(&overridden),
@@ -214,8 +217,7 @@ impl Settings {
     }
 
     /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one.
-    fn taken_from(&self, combined: &Combined<'_>, current: &Self, rules: Rules) -> SettingsPatch {
-        let policy = &*combined.policy;
+    fn taken_from(&self, policy: &Policy, current: &Self, rules: Rules) -> SettingsPatch {
         let given = match self.is_stream() {
             true => Cow::Owned(policy.stream_patch()),
             false => Cow::Borrowed(&policy.queue),
@@ -244,21 +246,43 @@ impl Settings {
             patch.dead_letter_queue.get_or_insert(None);
             patch.dead_letter_exchange.get_or_insert(None);
         }
-        // A limit in Quorate's terms drops messages only if its own policy or the declare asks for that.
-        let is_in_force =
-            |name: &&str| patch.names().any(|set| set == *name) && asked.limit(name) != Some(u64::MAX);
-        let mut limits = LENGTH_LIMITS.into_iter().filter(is_in_force);
-        let rejects = match patch.overflow {
-            Some(overflow) => overflow == Overflow::DropHead && limits.any(|name| combined.is_further(name)),
-            None => {
-                self.starts_to_reject(&patch)
-                    && limits.any(|name| name.starts_with("max_ready") && combined.is_own(name))
+        patch
+    }
+
+    /// The overflow that a limit in Quorate's terms needs in `result`, which is `self` under these policies. Such a limit drops
+    /// messages only if the declare or its own policy asks for that. A declared one also does so under a policy without a limit.
+    fn correction(&self, result: &Self, combined: &[Option<Combined<'_>>], rules: Rules) -> SettingsPatch {
+        let is_asked = self.overflow == Overflow::DropHead && self.has_implied_overflow.is_none();
+        if result.overflow != Overflow::DropHead
+            || is_asked
+            || self.is_stream()
+            || rules.has(OldRule::LosingDefaults)
+        {
+            return SettingsPatch::default();
+        }
+        let mut own_limits = combined.iter().flatten().flat_map(|of_kind| {
+            let (given, asked) = (&of_kind.policy.queue, self.patched(&of_kind.policy.queue));
+            let is_in_force =
+                |name: &str| result.limit(name) != Some(u64::MAX) && result.limit(name) == asked.limit(name);
+            let names = (given.names())
+                .filter(|name| LENGTH_LIMITS.contains(name) && of_kind.is_own(name) && is_in_force(name));
+            Vec::from_iter(names.map(|name| (of_kind, name)))
+        });
+        let naming =
+            (combined.iter().flatten()).rfind(|it| it.policy.queue.overflow == Some(Overflow::DropHead));
+        let rejects = match naming {
+            // The other limits reject by themselves.
+            None => own_limits.any(|(_, name)| name.starts_with("max_ready")),
+            Some(Combined { policy, .. }) => {
+                self.has_length_limit() && policy.queue.limits_ready()
+                    || own_limits
+                        .any(|(of_kind, name)| of_kind.policy.id != policy.id || of_kind.is_further(name))
             }
         };
-        if rejects {
-            patch.overflow = Some(Overflow::Reject);
+        SettingsPatch {
+            overflow: rejects.then_some(Overflow::Reject),
+            ..SettingsPatch::default()
         }
-        patch
     }
 
     /// The value of a setting that is a limit, with `u64::MAX` for unlimited.
@@ -319,8 +343,12 @@ impl ExchangeSettings {
         self.names_differing_from(&Self::default())
     }
 
-    fn taken_from(&self, combined: &Combined<'_>, current: &Self, _: Rules) -> ExchangeSettingsPatch {
-        let policy = &*combined.policy;
+    #[expect(clippy::unused_self, reason = "it has the signature of a queue's")]
+    fn correction(&self, _: &Self, _: &[Option<Combined<'_>>], _: Rules) -> ExchangeSettingsPatch {
+        ExchangeSettingsPatch::default()
+    }
+
+    fn taken_from(&self, policy: &Policy, current: &Self, _: Rules) -> ExchangeSettingsPatch {
         let declared = self.declared_names();
         let wins = |name: &&str| policy.id.kind == PolicyKind::Operator || !declared.contains(name);
         current

@@ -91,8 +91,8 @@ enum Blocked {
     Unread,
     /// Its route names a target that this shard does not have, and the root has not been asked for it.
     Unlocated,
-    /// It is a duplicate in its queue, and also in all its targets or of a message that a worker has taken.
-    Duplicate,
+    /// It is surely a duplicate, or its queue has dropped it and is its only target.
+    Unwanted,
     ForGood,
 }
 
@@ -158,7 +158,7 @@ impl StateMachine {
             Err(Blocked::NoTarget { .. } | Blocked::ForGood) if discards => {
                 self.remove(queue, position, RemovalReason::Dropped);
             }
-            Err(Blocked::Duplicate) => self.remove(queue, position, RemovalReason::Dropped),
+            Err(Blocked::Unwanted) => self.remove(queue, position, RemovalReason::Dropped),
             Err(Blocked::TargetFull(target)) => {
                 self.die(queue, position, reason, true);
                 self.existing_queue_mut(queue)
@@ -208,7 +208,7 @@ impl StateMachine {
     ) -> Result<DeadLetterRoute, Blocked> {
         let (mut routed, letter) = (Routed::default(), self.record(queue, position));
         if self.repeats_consumed(queue, letter) {
-            return Err(Blocked::Duplicate);
+            return Err(Blocked::Unwanted);
         }
         let found = self.route_letter(queue, letter, fields.as_deref(), reason, &mut routed);
         if !self.rules.has(OldRule::LetterRoutingUncounted) {
@@ -229,6 +229,11 @@ impl StateMachine {
         let circular = |target| {
             !may_cycle && (target == queue || letter.died_in(target)) || evictions.queues.contains(&target)
         };
+        // A dead-letter queue under the same policy as its sources. Its TTL and its limits must still bound it.
+        let is_discarded = queues.iter().eq([&queue])
+            && self.existing_queue(queue).head.settings.discard_dead_letters
+            && matches!(reason, DeadReason::Expired | DeadReason::DroppedByLimit)
+            && !self.rules.has(OldRule::UnroutableLettersDropped);
         queues.retain(|target| !circular(*target));
         let has_targets = !queues.is_empty();
         let arrival = self.arrival(queue, letter, reason, &queues, fields.as_deref());
@@ -240,10 +245,12 @@ impl StateMachine {
         }
         if queues.is_empty() {
             check_absent(&missing, locations)?;
-            return Err(match has_targets && letter.is_duplicate_in_transit() {
-                true => Blocked::Duplicate,
-                false => Blocked::ForGood,
-            });
+            return Err(
+                match has_targets && self.is_surely_duplicate(letter) || is_discarded {
+                    true => Blocked::Unwanted,
+                    false => Blocked::ForGood,
+                },
+            );
         }
         if queues
             .iter()
@@ -504,7 +511,7 @@ impl StateMachine {
                 self.remove(queue, position, RemovalReason::Dropped);
                 self.retry_now(queue, position + 1, passed_over);
             }
-            Err(Blocked::Duplicate) => {
+            Err(Blocked::Unwanted) => {
                 self.remove(queue, position, RemovalReason::Dropped);
                 self.retry_now(queue, position + 1, passed_over);
             }

@@ -31,7 +31,7 @@ use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
 use crate::message::publish::Plan;
 use crate::outcome::{Duplicate, MessageState, RemovalReason};
-use crate::queue::{Queue, Record, State};
+use crate::queue::{Garbage, Queue, Record, State};
 
 use id::DedupId;
 pub(crate) use newest::{Newest, NewestByKey};
@@ -205,7 +205,7 @@ impl StateMachine {
         let settings = &self.existing_queue(queue).head.settings;
         let id = DedupId::under(self.rules, dedup_id);
         match &settings.dedup_header {
-            Some(name) if !settings.replaces() && (id.marks.is_of_plugin || has_header(name)) => {
+            Some(name) if !settings.replaces() && (id.marks.is_of_plugin || !is_key && has_header(name)) => {
                 Comparison::Queued {
                     key: id.key,
                     is_retry: id.marks.is_retry(),
@@ -343,6 +343,19 @@ impl StateMachine {
         let after = queue.window_end();
         self.deadlines
             .change(Due::QueueWindow { queue: id }, before, after);
+    }
+
+    /// Forgets the ids and the keys that a queue remembers, and ends their deadline.
+    pub(crate) fn discard_dedup_state(&mut self, id: QueueId) {
+        let (mut window, mut newest) = (Window::default(), NewestByKey::default());
+        self.change_queue_window(id, |queue| {
+            std::mem::swap(&mut window, &mut queue.dedup);
+            std::mem::swap(&mut newest, &mut queue.newest);
+        });
+        self.garbage
+            .extend((window.ids() > 0).then(|| Box::new(window) as Garbage));
+        self.garbage
+            .extend((newest.len() > 0).then(|| Box::new(newest) as Garbage));
     }
 
     /// As [`change_queue_window`](Self::change_queue_window), of an exchange.

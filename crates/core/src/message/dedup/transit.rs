@@ -8,11 +8,12 @@
 //! in the dead set.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::id::dedup_id_without_marks;
+use super::id::{DedupId, dedup_id_without_marks};
 use super::{Comparison, Original, PendingIds};
 use crate::command::DEFAULT_EXCHANGE;
 use crate::effect::DeadReason;
@@ -272,6 +273,12 @@ impl StateMachine {
         }
     }
 
+    /// Whether a dead letter that all its targets drop is surely a duplicate. Only a queue that was declared for it drops a key of the plugin.
+    pub(crate) fn is_surely_duplicate(&self, letter: &Record) -> bool {
+        let is_of_plugin = |id: &Arc<str>| DedupId::under(self.rules, id).marks.is_of_plugin;
+        letter.is_duplicate_in_transit() || letter.dedup_id().is_some_and(is_of_plugin)
+    }
+
     /// Whether a target drops a dead letter as a duplicate.
     pub(crate) fn drops_on_arrival(&self, target: QueueId, letter: &Record, arrival: Arrival) -> bool {
         let original = self.original_on_arrival(target, letter, arrival);
@@ -308,7 +315,7 @@ impl StateMachine {
             .then_some(original)
     }
 
-    /// The headers of a record are not in memory, so an id that is no key counts as that of the target's `dedup_header`.
+    /// The headers of a record are not in memory, so its id counts as that of the target's `dedup_header`.
     fn comparison_on_arrival<'a>(
         &self,
         target: QueueId,
@@ -317,7 +324,7 @@ impl StateMachine {
     ) -> Comparison<'a> {
         let is_key = self.is_key_in(target, Millis(0), arrival.meaning);
         match letter.dedup_id().filter(|_| arrival.is_unchecked) {
-            Some(dedup_id) => self.comparison(target, dedup_id, |_| !is_key, is_key),
+            Some(dedup_id) => self.comparison(target, dedup_id, |_| true, is_key),
             None => Comparison::Never,
         }
     }

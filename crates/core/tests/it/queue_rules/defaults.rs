@@ -18,6 +18,8 @@ fn of_amqp(given: SettingsPatch) -> SettingsPatch {
     SettingsPatch {
         dead_letter_exchange: given.dead_letter_exchange,
         ready_max: given.ready_max,
+        ready_bytes_max: given.ready_bytes_max,
+        message_ttl: given.message_ttl,
         idle_ttl: given.idle_ttl,
         arguments: given.arguments.or(Some(Default::default())),
         ..SettingsPatch::amqp_defaults()
@@ -298,4 +300,57 @@ fn a_vhost_leaves_as_many_reader_names_to_others_as_it_has() {
         ));
         assert_eq!(name(queue("events"), 0).is_ok(), other_gets_one);
     }
+}
+
+#[test]
+fn a_delete_if_empty_counts_the_history() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!(keep_acked: Millis(60_000), keep_bytes: 1_000));
+    log.publish("jobs", &[0]);
+    let leased = log.get("jobs").unwrap();
+    log.settle(&[leased], &Verdict::Ack);
+    let (name, if_empty, if_unused) = (|| queue("jobs"), true, false);
+    for delete in [
+        Command::DeleteQueue {
+            name: name(),
+            if_empty,
+            if_unused,
+        },
+        Command::DeleteQueueIgnoringLeases {
+            name: name(),
+            if_empty,
+            if_unused,
+        },
+    ] {
+        std::assert_matches!(
+            log.outcome(delete),
+            Err(Rejection::QueueNotEmpty { count: 1, .. })
+        );
+    }
+}
+
+#[test]
+fn a_ttl_bounds_a_queue_that_is_its_own_dead_letter_target() {
+    let mut log = Log::new();
+    log.run(declare_exchange("dlx", ExchangeSettingsPatch::default()));
+    let settings = patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("dlx")));
+    log.declare("dead", of_amqp(settings));
+    log.run(Command::Bind(binding("dlx", "dead", "dead")));
+    log.publish("dead", &[0]);
+    log.pass(100);
+    assert_eq!((log.counts("dead").dead, log.counts("dead").dropped), (0, 1));
+}
+
+#[test]
+fn a_declared_limit_rejects_under_a_policy_whose_own_limit_drops() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!(length_max: 1));
+    let mut general = policy(
+        "general",
+        "",
+        patch!(ready_max: Some(900), overflow: Overflow::DropHead),
+    );
+    r#"{"max-length":900,"overflow":"drop-head"}"#.clone_into(&mut general.definition);
+    log.set(general);
+    assert_eq!(log.overfill("jobs"), (2, 0));
 }

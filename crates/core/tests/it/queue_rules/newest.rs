@@ -596,3 +596,50 @@ fn a_delay_does_not_hide_that_a_mandatory_message_has_no_route() {
     );
     assert_matches!(delayed(&mut Log::at(MachineVersion(6)), "typo", "1"), Ok(_));
 }
+
+#[test]
+fn the_keys_of_a_deleted_queue_leave_no_deadline() {
+    let mut log = Log::new();
+    log.declare("reindex", replacing());
+    log.put("reindex", cancel());
+    log.run(Command::DeleteQueue {
+        name: queue("reindex"),
+        if_empty: false,
+        if_unused: false,
+    });
+    assert_eq!(log.broker.next_deadline(), None);
+    log.pass(400_000);
+}
+
+#[test]
+fn a_queue_of_the_plugin_does_not_drop_a_key_of_its_neighbour() {
+    let mut log = Log::new();
+    log.declare("reindex", replacing());
+    log.declare("audit", patch!(dedup_header: Some("event".to_owned())));
+    let shop = log.fan_out(&["reindex", "audit"]);
+    for event in ["1", "2"] {
+        let mut message = edit();
+        let headers = &mut message.routing_fields.get_or_insert_default().headers;
+        headers.insert("event".to_owned(), event.to_owned());
+        log.put_to(shop.clone(), message);
+    }
+    assert_eq!(log.counts("audit").ready, 2);
+}
+
+#[test]
+fn a_queue_of_the_plugin_drops_a_delayed_duplicate() {
+    let mut log = Log::new();
+    log.declare(
+        "jobs",
+        patch!(dedup_header: Some("x-deduplication-header".to_owned())),
+    );
+    log.declare("wait", delaying(100, "jobs"));
+    let marks = DedupMarks {
+        is_of_plugin: true,
+        ..DedupMarks::default()
+    };
+    log.put("wait", keyed(KEY, marks));
+    log.put("wait", keyed(KEY, marks));
+    log.pass(100);
+    assert_eq!((log.counts("jobs").ready, log.counts("wait").dead), (1, 0));
+}

@@ -368,11 +368,17 @@ fn a_policy_with_rabbitmqs_keys_does_not_make_another_ones_limit_drop() {
     ];
     for own in &own_limits {
         for (definition, other) in &others {
-            for priority in [0, 2] {
+            for (priority, kind) in [
+                (0, PolicyKind::Regular),
+                (2, PolicyKind::Regular),
+                (0, PolicyKind::Operator),
+            ] {
                 let mut log = Log::new();
                 log.declare("jobs", SettingsPatch::amqp_defaults());
                 log.set(own.clone());
-                log.set(defined("other", priority, definition, other.clone()));
+                let mut other = defined("other", priority, definition, other.clone());
+                other.id.kind = kind;
+                log.set(other);
                 let settings = log.settings("jobs");
                 let overflow = settings
                     .ready_max
