@@ -19,7 +19,6 @@ fn of_amqp(given: SettingsPatch) -> SettingsPatch {
         dead_letter_exchange: given.dead_letter_exchange,
         ready_max: given.ready_max,
         ready_bytes_max: given.ready_bytes_max,
-        message_ttl: given.message_ttl,
         idle_ttl: given.idle_ttl,
         arguments: given.arguments.or(Some(Default::default())),
         ..SettingsPatch::amqp_defaults()
@@ -327,18 +326,6 @@ fn a_delete_if_empty_counts_the_history() {
             Err(Rejection::QueueNotEmpty { count: 1, .. })
         );
     }
-}
-
-#[test]
-fn a_ttl_bounds_a_queue_that_is_its_own_dead_letter_target() {
-    let mut log = Log::new();
-    log.run(declare_exchange("dlx", ExchangeSettingsPatch::default()));
-    let settings = patch!(message_ttl: Millis(100), dead_letter_exchange: Some(exchange("dlx")));
-    log.declare("dead", of_amqp(settings));
-    log.run(Command::Bind(binding("dlx", "dead", "dead")));
-    log.publish("dead", &[0]);
-    log.pass(100);
-    assert_eq!((log.counts("dead").dead, log.counts("dead").dropped), (0, 1));
 }
 
 #[test]

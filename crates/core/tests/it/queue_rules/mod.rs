@@ -331,8 +331,8 @@ fn a_rejected_message_cycles_through_a_waiting_queue_and_its_history_stays_small
 }
 
 #[test]
-fn a_cycle_without_a_rejection_and_a_missing_target_leave_the_message_in_the_dead_set() {
-    for target in ["jobs", "missing"] {
+fn an_expired_message_is_dropped_if_its_queue_is_its_target_and_waits_for_a_missing_one() {
+    for (target, left) in [("jobs", (1, 0)), ("missing", (0, 1))] {
         let (mut log, _) = log_with_default_exchange();
         log.declare(
             "jobs",
@@ -345,7 +345,7 @@ fn a_cycle_without_a_rejection_and_a_missing_target_leave_the_message_in_the_dea
         log.now += 10;
         log.run(Command::Tick);
         let counts = log.counts("jobs");
-        assert_eq!((counts.published, counts.dead), (1, 1), "{target}");
+        assert_eq!((counts.dropped, counts.dead), left, "{target}");
     }
 }
 
