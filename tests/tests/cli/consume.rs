@@ -262,6 +262,38 @@ async fn the_lines_of_a_pipe_that_are_not_confirmed_are_saved() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_malformed_line_and_a_refused_body_of_a_pipe_are_saved() -> Result<()> {
+    let (cluster, folder) = (Cluster::start(1).await?, tempfile::tempdir()?);
+    one(&cluster, "queue declare narrow --max-length 1")?;
+    for (options, input, saved) in [
+        (
+            &["--lines"][..],
+            &b"first\r\nf\xfcr\nlast\n"[..],
+            &b"f\xfcr\nlast\n"[..],
+        ),
+        (&[], b"\xff\n", b"\xff\n"),
+    ] {
+        let mut publisher = Command::new(program::path()?)
+            .args(["publish", "narrow", "--json"])
+            .args(options)
+            .env("QUORATE_ENDPOINT", cluster.endpoint(0))
+            .env("TMPDIR", folder.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        publisher.stdin.take().context("it is piped")?.write_all(input)?;
+        let output = publisher.wait_with_output()?;
+        assert!(!output.status.success());
+        let result: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+        assert_eq!(
+            std::fs::read(result["saved_to"].as_str().context("a file is named")?)?,
+            saved
+        );
+    }
+    Ok(())
+}
+
 /// Both ends of a pipe, a Unix socket and a TCP connection.
 fn channels() -> Result<[(File, OwnedFd); 3]> {
     let (pipe, unix) = (std::io::pipe()?, UnixStream::pair()?);

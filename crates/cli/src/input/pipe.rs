@@ -1,15 +1,15 @@
-//! A pipe as the input of `publish --lines`. Its writer may have acked what is read, so the lines that are not confirmed are saved.
+//! A pipe as the input of `publish`. Its writer may have acked what is read, so input that is not confirmed is saved.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, Read, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use bytes::Bytes;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::exit::Failure;
@@ -18,11 +18,25 @@ use crate::timestamp::now_ms;
 /// The longest that a read blocks without looking for a stop, in milliseconds.
 const BLOCK_MS_MAX: u8 = 100;
 
-/// Reading it ends at a [stop](Self::stop), and leaves the rest in the pipe.
+/// After a [stop](Self::stop), reading ends with the current line, and leaves the rest in the pipe.
 #[derive(Clone)]
 pub(crate) struct Pipe {
     file: Arc<File>,
     is_stopped: Arc<AtomicBool>,
+    progress: Arc<Mutex<Progress>>,
+}
+
+/// How far the reader has come.
+#[derive(Default)]
+struct Progress {
+    /// The lines that it has parsed.
+    lines: u64,
+    /// The bytes that were read after those.
+    unparsed: VecDeque<u8>,
+    /// How many of them the last read has added.
+    last_read_bytes: usize,
+    /// After a stop: the number of lines at which the input ends.
+    lines_max: Option<u64>,
 }
 
 impl Pipe {
@@ -38,6 +52,7 @@ impl Pipe {
             Ok((kind.is_fifo() || kind.is_socket()).then(|| Self {
                 file: file.into(),
                 is_stopped: Arc::default(),
+                progress: Arc::default(),
             }))
         };
         open().map_err(super::failed(path))
@@ -51,8 +66,25 @@ impl Pipe {
         self.is_stopped.load(Relaxed)
     }
 
-    /// Writes lines to a new file that only this user can read.
-    pub(crate) fn save(lines: &[Bytes]) -> io::Result<PathBuf> {
+    /// The reader has parsed one more line.
+    pub(crate) fn note_line(&self) {
+        let Progress { lines, unparsed, .. } = &mut *self.progress();
+        *lines += 1;
+        let len = match unparsed.iter().position(is_line_end) {
+            Some(end) if unparsed[end] == b'\r' && unparsed.get(end + 1) == Some(&b'\n') => end + 2,
+            Some(end) => end + 1,
+            None => unparsed.len(),
+        };
+        unparsed.drain(..len);
+    }
+
+    /// The input from a line on that the reader has refused.
+    pub(crate) fn take_unparsed(&self) -> Vec<u8> {
+        std::mem::take(&mut self.progress().unparsed).into()
+    }
+
+    /// Writes input to a new file that only this user can read.
+    pub(crate) fn save(input: &[u8]) -> io::Result<PathBuf> {
         let name = format!("quorate-unconfirmed-{}-{}.txt", now_ms(), std::process::id());
         let path = std::env::temp_dir().join(name);
         let mut file = File::options()
@@ -60,24 +92,59 @@ impl Pipe {
             .create_new(true)
             .mode(0o600)
             .open(&path)?;
-        for line in lines {
-            file.write_all(line)?;
-            file.write_all(b"\n")?;
-        }
+        file.write_all(input)?;
         file.sync_all()?;
         Ok(path)
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().expect("no holder panics")
     }
 }
 
 impl Read for Pipe {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !self.is_stopped() {
+        let mut progress = self.progress();
+        if progress.lines_max.is_none() {
+            progress.forget_complete_lines();
+        }
+        loop {
+            let is_stopped = self.is_stopped();
+            if is_stopped && progress.has_reached_stop() {
+                return Ok(0);
+            }
             let mut watched = [PollFd::new(self.file.as_fd(), PollFlags::POLLIN)];
             match poll(&mut watched, BLOCK_MS_MAX) {
+                Ok(0) if is_stopped => return Ok(0),
                 Ok(0) | Err(nix::errno::Errno::EINTR) => {}
-                _ => return (&*self.file).read(buffer),
+                _ => {
+                    let len_max = if is_stopped { 1 } else { buffer.len() };
+                    let len = (&*self.file).read(&mut buffer[..len_max])?;
+                    progress.unparsed.extend(&buffer[..len]);
+                    progress.last_read_bytes = len;
+                    return Ok(len);
+                }
             }
         }
-        Ok(0)
     }
+}
+
+impl Progress {
+    /// The reader has parsed them before it reads again. Some remain here in UTF-16, whose line ends are not single bytes.
+    fn forget_complete_lines(&mut self) {
+        let mut last_read = self.unparsed.iter().rev().take(self.last_read_bytes);
+        if let Some(after_end) = last_read.position(is_line_end) {
+            self.unparsed.drain(..self.unparsed.len() - after_end);
+        }
+    }
+
+    /// The first call allows one more line if one has begun.
+    fn has_reached_stop(&mut self) -> bool {
+        let has_begun = || self.unparsed.iter().any(|byte| *byte != 0);
+        self.lines >= *(self.lines_max).get_or_insert_with(|| self.lines + u64::from(has_begun()))
+    }
+}
+
+fn is_line_end(byte: &u8) -> bool {
+    matches!(byte, b'\n' | b'\r')
 }

@@ -3,8 +3,6 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
-
 use crate::exit::Failure;
 
 #[derive(Clone)]
@@ -21,7 +19,13 @@ impl Pipe {
         match *self {}
     }
 
-    pub(crate) fn save(_: &[Bytes]) -> io::Result<PathBuf> {
+    pub(crate) fn note_line(&self) {}
+
+    pub(crate) fn take_unparsed(&self) -> Vec<u8> {
+        match *self {}
+    }
+
+    pub(crate) fn save(_: &[u8]) -> io::Result<PathBuf> {
         Err(ErrorKind::Unsupported.into())
     }
 }
