@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `calendar` | the times of a schedule: intervals, cron expressions and time zones |
 //! | `message` | the message of an occurrence |
+//! | `pace` | the pauses of occurrences that are tried again |
 //! | `scheduler` | the leader's task, which proposes the occurrences that are due |
 
 pub(crate) mod calendar;
 pub(crate) mod message;
+mod pace;
 mod placed;
 mod scheduler;
 

@@ -22,13 +22,14 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::MachineVersion;
 use quorate_core::command::{Command, Publish, Request};
-use quorate_core::ids::{ScheduleName, Timestamp};
+use quorate_core::ids::{Millis, ScheduleName, Timestamp};
 use quorate_core::outcome::Rejection;
 use quorate_core::schedule::{Advance, Attempt, Next, Previews, Refusal, Schedule, ScheduleChange};
 use tokio::time::Instant;
 
 use super::calendar::{Calendar, never_occurs};
 use super::message;
+use super::pace::Pace;
 use super::placed::{is_schedule_placed, occurrence_id, publish_placed_occurrence, target_of};
 use crate::access::Rights;
 use crate::common::error::{BrokerError, Class, Reason};
@@ -46,15 +47,6 @@ pub(super) const SMALL_BYTES_MAX: usize = 512;
 /// The pause after a proposal that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The pause after an occurrence that its shard has not decided on.
-const PLACED_RETRY_PAUSE: Duration = Duration::from_millis(500);
-
-/// The pause after an occurrence that has found no room.
-const ROOM_RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-/// Those two pauses grow by their length for so many schedules in flight, which limits the rate of retries.
-const WAITING_PER_PAUSE: u32 = 1_000;
-
 /// A search for due schedules walks past those in flight. After one that has found none, each of those adds this to the pause.
 const PAUSE_PER_WAITING: Duration = Duration::from_micros(10);
 
@@ -70,10 +62,8 @@ impl InFlight<'_> {
         self.names.len().try_into().unwrap_or(u32::MAX)
     }
 
-    /// The pause before a retry. It ends at a multiple of `base`, so that the retries come together, and need few searches.
-    fn pause(&self, base: Duration, now: Timestamp) -> Duration {
-        let elapsed = Duration::from_millis(now.0 % base.as_millis() as u64);
-        (base * (1 + self.count() / WAITING_PER_PAUSE)).saturating_sub(elapsed)
+    fn pace(&self) -> Pace {
+        Pace::of(self.count())
     }
 }
 
@@ -147,8 +137,8 @@ impl Scheduler {
             .partition(|schedule| is_schedule_placed(self.root.groups(), schedule));
         for schedule in placed {
             in_flight.names.insert(schedule.name.clone());
-            let retry_at = Instant::now() + in_flight.pause(PLACED_RETRY_PAUSE, now);
-            (in_flight.advances).push(Box::pin(self.advance_placed(schedule, now, retry_at)));
+            let pace = in_flight.pace();
+            (in_flight.advances).push(Box::pin(self.advance_placed(schedule, now, pace)));
         }
         let is_large = |schedule: &Schedule| schedule.definition.bytes() > SMALL_BYTES_MAX;
         let is_behind = || {
@@ -169,7 +159,8 @@ impl Scheduler {
         let (mut proposal, mut weight) = (Proposal::default(), 0);
         let mut previews = Previews::default();
         for schedule in due {
-            let can_wait = can_wait(&schedule, now);
+            let pace = in_flight.pace();
+            let can_wait = can_wait(&schedule, now, pace);
             let (mut untaken, mut lacks_room) = (None, false);
             let mut prepare = |planned| {
                 let (publish, content) = self.occurrence(&schedule, planned)?;
@@ -202,7 +193,7 @@ impl Scheduler {
             }
             if lacks_room && can_wait {
                 in_flight.names.insert(schedule.name.clone());
-                let pause = tokio::time::sleep(in_flight.pause(ROOM_RETRY_PAUSE, now));
+                let pause = tokio::time::sleep(pace.pause_for_room(now));
                 (in_flight.advances).push(Box::pin(pause.map(move |()| schedule.name.clone())));
                 continue;
             }
@@ -255,23 +246,20 @@ impl Scheduler {
     }
 
     /// Publishes the occurrence to its shard, and records that in the root. After a failure the schedule is still due.
-    async fn advance_placed(
-        &self,
-        schedule: Arc<Schedule>,
-        now: Timestamp,
-        retry_at: Instant,
-    ) -> ScheduleName {
+    async fn advance_placed(&self, schedule: Arc<Schedule>, now: Timestamp, pace: Pace) -> ScheduleName {
+        let start = Instant::now();
         let advanced = async {
             let command = Command::ChangeSchedule {
                 name: schedule.name.clone(),
-                change: Box::new(self.publish_placed(&schedule, now).await?),
+                change: Box::new(self.publish_placed(&schedule, now, pace).await?),
             };
             let (requests, contents) = (vec![Request { id: None, command }], Vec::new());
             self.propose(Proposal { requests, contents }).await
         };
         if let Err(error) = advanced.await {
             tracing::debug!(%error, schedule = %schedule.name, "a placed schedule was not advanced");
-            tokio::time::sleep_until(retry_at).await;
+            let failed_at = now.after(Millis(start.elapsed().as_millis() as u64));
+            tokio::time::sleep(pace.pause_for_shard(failed_at)).await;
         }
         schedule.name.clone()
     }
@@ -282,6 +270,7 @@ impl Scheduler {
         &self,
         schedule: &Schedule,
         now: Timestamp,
+        pace: Pace,
     ) -> Result<ScheduleChange, BrokerError> {
         let mut content = Bytes::new();
         let mut step = advance(schedule, now, |planned| {
@@ -302,7 +291,7 @@ impl Scheduler {
         };
         let access = self.root.groups().access();
         let owner = Requester::for_peer(self.root.groups(), access.caller_of(schedule));
-        let can_wait = can_wait(schedule, now);
+        let can_wait = can_wait(schedule, now, pace);
         match publish_placed_occurrence(
             &owner,
             Some(occurrence_id(self.root.groups(), schedule)),
@@ -356,13 +345,13 @@ impl Scheduler {
 }
 
 /// Whether there is time for another try before the schedule's next occurrence.
-fn can_wait(schedule: &Schedule, now: Timestamp) -> bool {
+fn can_wait(schedule: &Schedule, now: Timestamp, pace: Pace) -> bool {
     let (Next::At(due), Ok(calendar)) = (schedule.next, Calendar::new(&schedule.definition.timing, now))
     else {
         return false;
     };
     let next = calendar.after(calendar.latest(due, now).0);
-    next.is_none_or(|next| Duration::from_millis(next.0.saturating_sub(now.0)) > 2 * ROOM_RETRY_PAUSE)
+    next.is_none_or(|next| pace.retries_before(now, next))
 }
 
 fn is_lack_of_room(error: &BrokerError) -> bool {
