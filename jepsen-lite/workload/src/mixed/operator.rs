@@ -9,7 +9,8 @@ use jepsen_lite_core::check::mixed::CLOSED_ON_PURPOSE;
 use jepsen_lite_core::definition::Permit;
 use jepsen_lite_core::history::Act;
 use quorate_client::{
-    Binding, Client, Destination, ExchangeKind, Policy, PolicyKind, Role, Schedule, Selector, StreamStart,
+    Binding, Client, Destination, ExchangeKind, Message, Policy, PolicyKind, Role, Schedule, Selector,
+    StreamStart,
 };
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -44,6 +45,7 @@ enum Step {
     Schedule,
     CloseConnection,
     UseOwnDefinitions,
+    DeleteReplacingQueue,
     ChangeAccess,
     Rebalance,
 }
@@ -62,6 +64,7 @@ const STEPS: &[(Feature, Step)] = &[
     (Feature::Schedules, Step::Schedule),
     (Feature::Reconnects, Step::CloseConnection),
     (Feature::Administration, Step::UseOwnDefinitions),
+    (Feature::Replacements, Step::DeleteReplacingQueue),
     (Feature::Administration, Step::ChangeAccess),
     (Feature::Administration, Step::Rebalance),
 ];
@@ -161,6 +164,9 @@ impl Mixed {
             }
             Step::UseOwnDefinitions => {
                 use_own_definitions(client, &format!("own-{}", me.recorder().number())).await?;
+            }
+            Step::DeleteReplacingQueue => {
+                delete_replacing_queue(client, &format!("replacing-{}", me.recorder().number())).await?;
             }
             Step::ChangeAccess => {
                 let name = format!("tenant-{}", me.recorder().number());
@@ -278,5 +284,16 @@ async fn use_own_definitions(client: &Client, name: &str) -> Result<()> {
     client.bind(Binding::new(name, Destination::queue(name))).await?;
     client.delete_queue(name).if_empty().send().await?;
     client.delete_exchange(name).send().await?;
+    Ok(())
+}
+
+/// Deletes a queue while it remembers a key, whose deadline then passes within the run.
+async fn delete_replacing_queue(client: &Client, name: &str) -> Result<()> {
+    let declare = client.declare_queue(name).dedup_mode("replace");
+    declare.dedup_window(Duration::from_secs(1)).send().await?;
+    let version = Message::new("version").dedup_id("key");
+    client.publish(name, version.clone()).await?;
+    client.publish(name, version.cancel()).await?;
+    client.delete_queue(name).send().await?;
     Ok(())
 }
