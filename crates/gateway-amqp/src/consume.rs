@@ -413,7 +413,7 @@ impl Connection {
             self.content_reader(),
         );
         let get = async move |handle: Arc<Handle>| {
-            let Some(leased) = handle.get(queue).await.map_err(Fault::of_take)? else {
+            let Some(leased) = handle.get(queue, no_ack).await.map_err(Fault::of_take)? else {
                 return Ok::<_, Fault>(None);
             };
             let ready = handle

@@ -135,7 +135,7 @@ async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Resu
             connection.subscribe(subscription).await?;
         }
         Call::Get { queue } => {
-            if let Some(leased) = connection.get(queue_name(&queue)).await?
+            if let Some(leased) = connection.get(queue_name(&queue), false).await?
                 && let Some(content) = connection.content(&leased).await?
             {
                 reply

@@ -172,6 +172,6 @@ async fn the_copies_of_a_transaction_must_fit_the_memory_of_its_node() -> Result
         (channel.basic_publish("amq.fanout".into(), "".into(), options, b"", properties)).await?;
     }
     let refusal = refusal_of_commit(&channel).await?;
-    ensure!(refusal.contains("copies, not 82000"), "{refusal}");
+    ensure!(refusal.contains("copies in queues, not 82000"), "{refusal}");
     Ok(())
 }

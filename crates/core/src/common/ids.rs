@@ -117,6 +117,16 @@ pub enum ParseError {
 impl ConsumerId {
     /// The id for the leases of [`Get`](crate::command::Command::Get). No consumer has it.
     pub const GET: Self = Self(0);
+    /// As `GET`, for a get that removes its message once that is sent. The lease does not hold the key of a `dedup_header`, because
+    /// the client may publish it again sooner. It needs machine version 7.
+    pub const REMOVING_GET: Self = Self(0xffff_0000);
+
+    /// Whether it is one of those two.
+    #[must_use]
+    pub fn is_get(self) -> bool {
+        self == Self::GET || self == Self::REMOVING_GET
+    }
+
     /// The consumers of a session whose ids have the same upper 16 bits can share a credit.
     #[must_use]
     pub fn in_group(group: u16, number: u16) -> Self {

@@ -224,6 +224,12 @@ pub const BACKLOG_RETRY: Millis = Millis(1_000);
 pub const PASSED_OVER_MAX: std::ops::RangeInclusive<usize> = 64..=2_048;
 /// See [`PASSED_OVER_MAX`].
 pub const BACKLOG_ROUNDS: usize = 16;
+/// In the backlog queue of a deleted queue, a dead letter waits for a missing target or binding until this long after its death: 1 day.
+pub const ROUTE_WAIT: Millis = Millis(24 * 3_600_000);
+/// A new backlog queue does not wait in that way if its vhost has this many backlog queues.
+pub const ROUTE_WAITERS_MAX: u64 = 64;
+/// Under a quota of queues, that number is at most the quota divided by this.
+pub const ROUTE_WAITERS_QUOTA_DIVISOR: u64 = 10;
 /// The longest pause of a consumer whose expired leases keep causing dead letters: 1 hour.
 pub const TIMEOUT_PAUSE_MAX: Millis = Millis(3_600_000);
 /// The shortest and the longest pause of a subscriber whose lease has expired. Between them, the pause lasts for one lease.

@@ -249,6 +249,8 @@ settings! {
         112 has_implied_backoff: (),
         /// The policies that give it settings beside those that `overrides` names.
         113 further_policies: crate::policy::FurtherPolicies,
+        /// Of a backlog queue: a dead letter without a route [waits](crate::limits::ROUTE_WAIT) before it is dropped.
+        114 awaits_routes: (),
     }
 }
 

@@ -51,7 +51,7 @@ impl StateMachine {
         }
         match queue.head.active {
             // The leases of a consumer with this id are among the gets.
-            Some((_, ConsumerId::GET)) => queue.tallies.leased.count > queue.order.gets,
+            Some((_, active)) if active.is_get() => queue.tallies.leased.count > queue.order.gets,
             _ => foreign > queue.order.gets,
         }
     }

@@ -188,15 +188,21 @@ impl StateMachine {
         );
     }
 
-    /// Whether a message with this route only waits in delay queues, and would reach no queue if its delay ended now.
-    pub(crate) fn ends_in_no_queue(
+    /// Whether a message with this route reaches no queue. A mandatory one also does if it only waits in delay queues, and would
+    /// reach no queue if its delay ended now. That second route adds its steps to `routed`.
+    pub(crate) fn is_unroutable(
         &self,
         exchange: ExchangeId,
         message: &NewMessage,
-        routed: &Routed,
+        is_mandatory: bool,
+        routed: &mut Routed,
     ) -> bool {
+        if routed.queues.is_empty() {
+            return true;
+        }
         let is_delay_queue = |queue: &QueueId| self.existing_queue(*queue).head.settings.is_delay_queue();
-        if !routed.is_delayed
+        if !is_mandatory
+            || !routed.is_delayed
             || !routed.queues.iter().all(is_delay_queue)
             || self.rules.has(OldRule::DelayHidesUnroutable)
         {
@@ -208,6 +214,7 @@ impl StateMachine {
         };
         let mut later = Routed::default();
         self.route_new(exchange, &due_now, &[], &mut later);
+        routed.steps += later.steps;
         later.queues.is_empty() && !later.is_cut_short
     }
 
@@ -222,7 +229,7 @@ impl StateMachine {
         publish.messages.iter().any(|message| {
             let mut routed = Routed::default();
             self.route_new(*exchange, message, extra_keys, &mut routed);
-            routed.queues.is_empty()
+            self.is_unroutable(*exchange, message, publish.target.is_mandatory(), &mut routed)
         })
     }
 

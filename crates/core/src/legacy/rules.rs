@@ -206,17 +206,24 @@ old_rules! {
         ArrivalOrderReplaces,
         /// One entry replaces all waiting messages with a dedup id.
         BacklogReplacedAtOnce,
-        /// A queue with `discard_dead_letters` drops a dead letter whose target is missing or has no route for it. Others keep it, and
-        /// pass over few at a time.
+        /// A queue with `discard_dead_letters` drops a dead letter whose target is missing or has no route for it.
         UnroutableLettersDropped,
+        /// A backlog queue drops such a dead letter at once.
+        BacklogQueueAwaitsNoRoute,
+        /// A round of retries passes over few dead letters, however long the backlog is.
+        FewLettersPassedOver,
+        /// A queue with `discard_dead_letters` that is its own dead-letter target keeps its expired and evicted messages.
+        OwnTargetKeepsLetters,
         /// A delay queue takes a mandatory message that its exchange cannot route.
         DelayHidesUnroutable,
         /// A queue with `discard_dead_letters` drops a message that its holder has dead-lettered, as it does a rejected one.
         DeadLetterVerdictDiscards,
         /// A new queue has no backoff by default, and RabbitMQ's default overflow also holds for `max_length` and `max_bytes`.
         LosingDefaults,
-        /// A purge of the ready messages also empties the history, and a delete with `if_empty` overlooks it.
+        /// A purge of the ready messages also empties the history.
         PurgeErasesHistory,
+        /// A delete with `if_empty` overlooks the history.
+        IfEmptyOverlooksHistory,
         /// Only the highest policy of each kind applies.
         OnePolicyOfEachKind,
         /// One vhost may take all names of readers.

@@ -26,21 +26,37 @@ const STEPS_PER_OBJECT: u64 = 32;
 /// So many of those reach the limit above, and no more are counted.
 const OBJECTS_MAX: usize = (INDIVISIBLE_STEPS_MAX / STEPS_PER_OBJECT) as usize;
 
+/// The cost of a command.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Work {
+    /// Its steps, as far as they depend on the state and not on its size.
+    pub steps: usize,
+    /// The copies that its messages make in their queues.
+    pub copies: usize,
+}
+
 impl StateMachine {
-    /// The steps of a command, as far as they depend on the state and not on its size. Counting stops above `steps_max`.
+    /// The cost of a command. Counting stops above `steps_max`.
     #[must_use]
-    pub fn work(&self, command: &Command, steps_max: usize) -> usize {
+    pub fn work(&self, command: &Command, steps_max: usize) -> Work {
+        let mut work = Work {
+            steps: self.steps_beside_publishes(command),
+            copies: 0,
+        };
+        for publish in command.publishes() {
+            self.add_publish_work(publish, steps_max, &mut work);
+        }
+        work
+    }
+
+    fn steps_beside_publishes(&self, command: &Command) -> usize {
         let of_objects = |count: usize| count as u64 * STEPS_PER_OBJECT;
         // No wildcard: a new command must state its work.
         let indivisible = match command {
             Command::Publish(_)
             | Command::Offer(_)
             | Command::Transact { .. }
-            | Command::ChangeSchedule { .. } => {
-                return command.publishes().iter().fold(0, |steps, publish| {
-                    steps + self.publish_work(publish, steps_max.saturating_sub(steps))
-                });
-            }
+            | Command::ChangeSchedule { .. } => return 0,
             Command::Lease {
                 queue,
                 count_max: count,
@@ -273,52 +289,30 @@ impl StateMachine {
         sessions.map(|session| 1 + self.objects_of_session(session)).sum()
     }
 
-    /// The copies that publishes would make. It stops counting after `steps_max` steps of routing.
-    #[must_use]
-    pub fn copies_of(&self, publishes: &[Publish], steps_max: usize) -> usize {
-        let (mut routed, mut copies) = (Routed::default(), 0);
-        for publish in publishes {
-            let Some(exchange) = (publish.target.exchange()).and_then(|name| self.exchanges.names.get(name))
-            else {
-                copies += publish.messages.len();
-                continue;
-            };
-            for message in &publish.messages {
-                if routed.steps >= steps_max {
-                    return copies;
-                }
-                let extra_keys = publish.target.extra_keys().unwrap_or_default();
-                self.route_new(*exchange, message, extra_keys, &mut routed);
-                copies += routed.queues.len();
-            }
-        }
-        copies
-    }
-
-    fn publish_work(&self, publish: &Publish, steps_max: usize) -> usize {
-        let Some(name) = publish.target.exchange() else {
-            return 0;
+    /// Adds the work of a publish. Counting stops above `steps_max`.
+    fn add_publish_work(&self, publish: &Publish, steps_max: usize, work: &mut Work) {
+        let Some(exchange) = (publish.target.exchange()).and_then(|name| self.exchanges.names.get(name))
+        else {
+            work.copies += publish.messages.len();
+            return;
         };
-        let Some(exchange) = self.exchanges.names.get(name) else {
-            return 0;
-        };
+        let extra_keys = publish.target.extra_keys().unwrap_or_default();
         let (mut routed, mut copies) = (Routed::default(), 0);
         for message in &publish.messages {
-            if routed.steps + copies * STEPS_PER_COPY >= steps_max {
-                return routed.steps + copies * STEPS_PER_COPY + 1;
+            if work.steps + routed.steps + copies * STEPS_PER_COPY > steps_max {
+                break;
             }
-            self.route_new(
-                *exchange,
-                message,
-                publish.target.extra_keys().unwrap_or_default(),
-                &mut routed,
-            );
-            copies += routed.queues.len();
+            self.route_new(*exchange, message, extra_keys, &mut routed);
+            if !self.is_unroutable(*exchange, message, publish.target.is_mandatory(), &mut routed) {
+                copies += routed.queues.len();
+            }
             if copies > ROUTES_PER_PUBLISH_MAX {
                 // It is refused before any copy is made.
-                return routed.steps;
+                copies = 0;
+                break;
             }
         }
-        routed.steps + copies * STEPS_PER_COPY
+        work.steps += routed.steps + copies * STEPS_PER_COPY;
+        work.copies += copies;
     }
 }

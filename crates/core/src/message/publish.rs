@@ -288,7 +288,7 @@ impl StateMachine {
                     "{max} steps to route one message"
                 )));
             }
-            if routed.queues.is_empty() || mandatory && self.ends_in_no_queue(exchange, message, &routed) {
+            if self.is_unroutable(exchange, message, mandatory, &mut routed) {
                 if mandatory {
                     let key = message
                         .routing_fields

@@ -23,7 +23,7 @@ use quorate_mutants::mutant;
 use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
 use crate::common::positions::Positions;
-use crate::ids::{ConsumerId, Millis, Timestamp};
+use crate::ids::{Millis, Timestamp};
 use crate::limits::{HIGH_PRIORITY_MIN, OLDEST_EVERY};
 use crate::queue::due_times::age_key;
 
@@ -278,5 +278,5 @@ impl Queue {
 }
 
 fn is_get(record: &Record) -> bool {
-    record.consumer().is_some_and(|(_, id)| id == ConsumerId::GET)
+    record.consumer().is_some_and(|(_, id)| id.is_get())
 }

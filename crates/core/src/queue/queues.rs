@@ -300,7 +300,7 @@ impl StateMachine {
     /// Refuses the delete of a queue that holds `count` messages, or has some in its history.
     fn check_holds_none(&self, id: QueueId, count: u64) -> Result<(), Rejection> {
         let queue = self.existing_queue(id);
-        let kept = match self.rules.has(OldRule::PurgeErasesHistory) {
+        let kept = match self.rules.has(OldRule::IfEmptyOverlooksHistory) {
             true => 0,
             false => queue.history_count(),
         };

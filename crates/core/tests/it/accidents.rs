@@ -161,6 +161,7 @@ fn the_work_of_a_publish_grows_with_its_copies_and_with_the_header_bindings_that
             let messages = vec![NewMessage::default(); count];
             log.broker
                 .work(&Command::Publish(Publish { target, messages }), steps_max)
+                .steps
         };
         let one = work(1, usize::MAX);
         assert!(one >= 100);

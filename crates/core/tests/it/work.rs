@@ -284,7 +284,7 @@ fn the_policies_of_a_kind_share_their_steps_and_a_sweep_counts_them() {
         name: queue(&name),
         settings: Box::new(patch!()),
     };
-    assert!(log.broker.work(&declare, usize::MAX) > 100_000);
+    assert!(log.broker.work(&declare, usize::MAX).steps > 100_000);
     log.run(declare);
     let settings = log.settings(&name);
     assert_eq!((settings.length_max, settings.bytes_max), (0, 7));

@@ -180,7 +180,7 @@ impl Get {
         while messages.len() < self.count
             && memory.bytes() < GET_BYTES_MAX
             && start.elapsed() < GET_WITHIN
-            && let Some(leased) = connection.get(self.queue.clone()).await?
+            && let Some(leased) = connection.get(self.queue.clone(), !self.requeues).await?
             && let Some(content) = connection.content(&leased).await?
         {
             let details = connection

@@ -1,12 +1,12 @@
 //! Transactions: settlements and publishes that are applied atomically.
 
-use quorate_core::command::{self, Command, Settlement};
+use quorate_core::command::{Command, Settlement};
 use quorate_core::ids::RequestId;
 use quorate_core::outcome::{Reply, Settled};
 use quorate_mutants::mutant;
 
 use super::Broker;
-use crate::common::config::{REQUEST_STEPS_MAX, check_count};
+use crate::common::config::check_count;
 use crate::common::error::{BrokerError, unexpected};
 use crate::common::position::Answered;
 use crate::common::publication::{Encoder, Publish, Published};
@@ -62,11 +62,6 @@ impl Broker {
             }
             other => Err(unexpected(&other)),
         }
-    }
-
-    /// The copies that publishes would make in their queues, by this node's state.
-    pub(crate) fn copies_of(&self, publishes: &[command::Publish]) -> usize {
-        (self.groups()).look_at_root(|state| state.copies_of(publishes, REQUEST_STEPS_MAX))
     }
 
     /// Commits a transaction's settlements separately. Used only by a mutant.

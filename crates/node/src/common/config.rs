@@ -196,12 +196,12 @@ impl Limits {
         (self.connection_bytes / 4_096).clamp(MESSAGES_PER_REQUEST_MAX, TRANSACTION_MESSAGES_MAX)
     }
 
-    /// Maximum copies that those messages make in their queues, at about 1 KiB each.
-    pub(crate) fn transaction_copies(&self) -> usize {
+    /// Maximum copies that the messages of one request make in their queues, at about 1 KiB each.
+    pub(crate) fn request_copies(&self) -> usize {
         (self.connection_bytes / 1_024).clamp(MESSAGES_PER_REQUEST_MAX, TRANSACTION_ROUTES_MAX)
     }
 
-    /// Maximum settlements in that transaction, at about 1 KiB each.
+    /// Maximum settlements in the transaction of a connection, at about 1 KiB each.
     pub(crate) fn transaction_settlements(&self) -> usize {
         (self.connection_bytes / 1_024).clamp(MESSAGES_PER_REQUEST_MAX, TRANSACTION_SETTLEMENTS_MAX)
     }

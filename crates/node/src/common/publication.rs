@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::command::{self, DedupMarks, NewMessage, Origin, PUBSUB_EXCHANGE, RoutingFields, Target};
+use quorate_core::command::{self, DedupMarks, NewMessage, PUBSUB_EXCHANGE, RoutingFields, Target};
 use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Replacement};
@@ -192,20 +192,8 @@ impl<'a> Encoder<'a> {
             if publication.skips_dedup || dedup_id.is_empty() {
                 dedup_id.clear();
             } else {
-                let marks = (!self.encoding.ignores_marks).then(|| content.dedup_marks(publication.marks));
-                let mut marks = marks.unwrap_or_default();
-                let has_age = marks.is_retry() && marks.origin.is_some_and(Origin::has_age);
-                // A cancel must name the id of its messages.
-                match (!has_age && !content.is_cancel())
-                    .then(|| content.dedup_id_of_retry())
-                    .flatten()
-                {
-                    // That id would count in every queue.
-                    Some(_) if marks.is_of_plugin => marks.origin = Some(Origin::OF_UNKNOWN_AGE),
-                    Some(of_retry) => (*dedup_id, marks) = (of_retry, DedupMarks::default()),
-                    None => marks.origin = marks.origin.filter(|origin| origin.has_age()),
-                }
-                marks.append_to(dedup_id);
+                let given = (!self.encoding.ignores_marks).then_some(publication.marks);
+                content.mark_dedup_id(dedup_id, given);
             }
         }
         let priority = publication.content.priority;

@@ -31,7 +31,10 @@ impl Member {
             }
             self.check_byte_quotas(command, contents)?;
             self.check_growth(command)?;
-            estimated.map_or_else(|| work::weight(self.consensus(), command), Ok)
+            estimated.map_or_else(
+                || work::weight(self.consensus(), self.groups.limits(), command),
+                Ok,
+            )
         };
         let is_applied = |id| self.consensus().with_state(|state| state.knows_request(id));
         match check_resources() {

@@ -202,7 +202,7 @@ impl Requester {
             command: self.authorize(command).await?,
         };
         // The leader would refuse it too, but only after the transfer.
-        work::weight(self.consensus(), &request.command)?;
+        work::weight(self.consensus(), self.groups().limits(), &request.command)?;
         let has_leader = || self.consensus().hears_leader();
         let extension = if has_leader() {
             transfer::time_for(&contents)

@@ -411,9 +411,9 @@ fn frame_bytes(properties: &[u8]) -> usize {
     properties.len() + FRAME_OVERHEAD_BYTES
 }
 
-/// Whether encoded properties fit the largest frame of AMQP 0-9-1.
-pub(crate) fn fits_frame(properties: &[u8]) -> bool {
-    frame_bytes(properties) <= SECTIONS_BYTES_MAX
+/// Whether encoded properties of this length fit the largest frame of AMQP 0-9-1.
+pub(crate) fn fits_frame(properties_bytes: usize) -> bool {
+    properties_bytes + FRAME_OVERHEAD_BYTES <= SECTIONS_BYTES_MAX
 }
 
 fn check_sections(bytes: usize) -> message::Result<()> {

@@ -391,7 +391,7 @@ pub(super) fn outbound_from(
 fn add_if_it_fits(properties: &mut PropertyList<'_>, headers: &FieldTable) -> Result<()> {
     let mut changed = properties.clone();
     changed.change_headers(&[], headers)?;
-    if fits_frame(&changed.encode()) {
+    if fits_frame(changed.encoded_bytes()) {
         *properties = changed;
     }
     Ok(())

@@ -102,14 +102,18 @@ impl<'a> PropertyList<'a> {
         Ok((list, sections))
     }
 
+    /// The length of [`encode`](Self::encode).
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        let values = (self.0.iter().zip(SIZES)).filter_map(|(value, size)| Some((value.as_ref()?, size)));
+        let lengths = values.map(|(value, size)| match size {
+            Size::Prefixed(prefix_bytes) => prefix_bytes + value.len(),
+            Size::Fixed(_) => value.len(),
+        });
+        size_of::<u16>() + lengths.sum::<usize>()
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
-        let bytes_max = self
-            .0
-            .iter()
-            .flatten()
-            .map(|value| 4 + value.len())
-            .sum::<usize>();
-        let (mut flags, mut encoded) = (0, Vec::with_capacity(2 + bytes_max));
+        let (mut flags, mut encoded) = (0, Vec::with_capacity(self.encoded_bytes()));
         encoded.put_u16(0);
         for (place, value) in self.0.iter().enumerate() {
             let Some(value) = value else { continue };

@@ -139,9 +139,9 @@ macro_rules! subject {
                     }
                     settings = settings.patched(&patch);
                 }
-                let correction = self.correction(&settings, &combined, rules);
-                overridden.extend(correction.names());
-                settings = settings.patched(&correction);
+                let overflow = self.safe_overflow(&settings, &combined, rules);
+                overridden.extend(overflow.names());
+                settings = settings.patched(&overflow);
                 settings.overrides = Some(Box::new(Overrides {
                     policies: policies.map(|policy| Some(policy?.id.name.clone())),
                     declared: self.patch_of(&overridden),
@@ -251,7 +251,7 @@ impl Settings {
 
     /// The overflow that a limit in Quorate's terms needs in `result`, which is `self` under these policies. Such a limit drops
     /// messages only if the declare or its own policy asks for that. A declared one also does so under a policy without a limit.
-    fn correction(&self, result: &Self, combined: &[Option<Combined<'_>>], rules: Rules) -> SettingsPatch {
+    fn safe_overflow(&self, result: &Self, combined: &[Option<Combined<'_>>], rules: Rules) -> SettingsPatch {
         let is_asked = self.overflow == Overflow::DropHead && self.has_implied_overflow.is_none();
         if result.overflow != Overflow::DropHead
             || is_asked
@@ -344,7 +344,7 @@ impl ExchangeSettings {
     }
 
     #[expect(clippy::unused_self, reason = "it has the signature of a queue's")]
-    fn correction(&self, _: &Self, _: &[Option<Combined<'_>>], _: Rules) -> ExchangeSettingsPatch {
+    fn safe_overflow(&self, _: &Self, _: &[Option<Combined<'_>>], _: Rules) -> ExchangeSettingsPatch {
         ExchangeSettingsPatch::default()
     }
 

@@ -77,6 +77,11 @@ impl Target {
         }
     }
 
+    /// Whether a message that reaches no queue is refused.
+    pub(crate) fn is_mandatory(&self) -> bool {
+        matches!(self, Self::Exchange { mandatory: true, .. })
+    }
+
     /// The further keys, if it has any.
     #[must_use]
     pub fn extra_keys(&self) -> Option<&[String]> {

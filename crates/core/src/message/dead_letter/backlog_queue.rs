@@ -1,20 +1,26 @@
 //! Dead letters that wait for their targets outlive their queue.
 //!
 //! A queue that ends with a backlog becomes a *backlog queue*: it loses its other messages, consumers and bindings, and gets
-//! a new name, so that the old one is free. It drops a dead letter that no capacity would help, and is deleted when it is
-//! empty. Only a native delete and the delete of a vhost remove a backlog with its queue.
+//! a new name, so that the old one is free. It is deleted when it is empty. Only a native delete and the delete of a vhost
+//! remove a backlog with its queue.
+//!
+//! It drops a dead letter that no capacity would help. One whose target is missing, or has no route for it, first waits for
+//! [`ROUTE_WAIT`]. A policy can give each temporary queue such a target, so only a few backlog queues wait in this way.
 //!
 //! The root cannot tell whether a placed queue has a backlog. So each one with a dead-letter target becomes a backlog queue,
 //! which a node deletes when all its partitions are empty.
 
+use super::{Blocked, DeadLetterRoute};
 use crate::command::{BACKLOG_QUEUE_PREFIX, Destination, Settings};
 use crate::effect::DeadReason;
 use crate::exchange::Node;
-use crate::ids::{Millis, QueueId, QueueName};
+use crate::ids::{Millis, QueueId, QueueName, VhostName};
 use crate::legacy::OldRule;
+use crate::limits::{ROUTE_WAIT, ROUTE_WAITERS_MAX, ROUTE_WAITERS_QUOTA_DIVISOR};
 use crate::machine::state_machine::StateMachine;
 use crate::queue::capacity::Evictions;
 use crate::queue::{Head, State};
+use crate::quota::QuotaOwner;
 
 impl Settings {
     /// Whether the queue holds the waiting dead letters of a deleted queue.
@@ -66,6 +72,7 @@ impl StateMachine {
         let new_name = self.backlog_queue_name(name, id);
         let settings = Settings {
             former_name: Some(name.clone()),
+            awaits_routes: self.may_await_routes(name, settings).then_some(()),
             owner: None,
             auto_delete: false,
             idle_ttl: Millis(0),
@@ -75,6 +82,31 @@ impl StateMachine {
         };
         self.keep_only_backlog(id, new_name, settings);
         waiting
+    }
+
+    /// Whether one more backlog queue may wait for routes, without taking the place of a queue that a client needs.
+    fn may_await_routes(&self, name: &QueueName, settings: &Settings) -> bool {
+        if self.rules.has(OldRule::BacklogQueueAwaitsNoRoute) {
+            return false;
+        }
+        let quotas =
+            QuotaOwner::of_queue(name, settings).filter_map(|owner| self.quotas().get(&owner)?.queues);
+        let shares = quotas.map(|quota| quota / ROUTE_WAITERS_QUOTA_DIVISOR);
+        let waiters_max = shares.fold(ROUTE_WAITERS_MAX, u64::min) as usize;
+        let vhost = VhostName::new(name.vhost()).expect("it was checked with its name");
+        self.backlog_queues_in(&vhost).take(waiters_max).count() < waiters_max
+    }
+
+    /// Whether a backlog queue keeps a dead letter that has found no route.
+    pub(super) fn awaits_route(
+        &self,
+        queue: QueueId,
+        position: u64,
+        route: &Result<DeadLetterRoute, Blocked>,
+    ) -> bool {
+        matches!(route, Err(Blocked::NoTarget { .. }))
+            && self.existing_queue(queue).head.settings.awaits_routes.is_some()
+            && matches!(self.record(queue, position).state, State::Dead { at, .. } if self.now < at.after(ROUTE_WAIT))
     }
 
     /// Turns a queue into a backlog queue with this name and these settings.
@@ -98,15 +130,17 @@ impl StateMachine {
 
     /// In the root: the backlog queues that are in placements.
     pub fn placed_backlog_queues(&self) -> impl Iterator<Item = &QueueName> {
-        let named = self.vhosts().flat_map(|vhost| {
-            let prefix = QueueName::in_vhost(vhost, BACKLOG_QUEUE_PREFIX).ok();
-            let names = self.queue_names_in(vhost, prefix.as_ref());
-            names.take_while(|name| name.as_str().starts_with(BACKLOG_QUEUE_PREFIX))
-        });
+        let named = self.vhosts().flat_map(|vhost| self.backlog_queues_in(vhost));
         named.filter(|name| {
             self.settings(name)
                 .is_some_and(|it| it.is_backlog_queue() && it.placement.is_some())
         })
+    }
+
+    fn backlog_queues_in<'a>(&'a self, vhost: &'a VhostName) -> impl Iterator<Item = &'a QueueName> {
+        let prefix = QueueName::in_vhost(vhost, BACKLOG_QUEUE_PREFIX).ok();
+        let names = self.queue_names_in(vhost, prefix.as_ref());
+        names.take_while(|name| name.as_str().starts_with(BACKLOG_QUEUE_PREFIX))
     }
 
     /// In place of assignment: releases the messages that an operator has made ready, and deletes an internal queue that is no

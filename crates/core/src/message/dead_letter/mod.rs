@@ -140,8 +140,10 @@ impl StateMachine {
         let is_unwanted = !settings.sends_dead_letters()
             || settings.is_delay_queue() && !matches!(route, Err(Blocked::NoTarget { for_all: true }))
             || self.rules.has(OldRule::UnroutableLettersDropped);
-        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax && is_unwanted
-            || settings.is_backlog_queue();
+        let discards = match settings.is_backlog_queue() {
+            true => !self.awaits_route(queue, position, &route),
+            false => settings.discard_dead_letters && reason != DeadReason::DeliveriesMax && is_unwanted,
+        };
         match route {
             Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
             // Removes the message before its target has accepted it.
@@ -233,7 +235,7 @@ impl StateMachine {
         let is_discarded = queues.iter().eq([&queue])
             && self.existing_queue(queue).head.settings.discard_dead_letters
             && matches!(reason, DeadReason::Expired | DeadReason::DroppedByLimit)
-            && !self.rules.has(OldRule::UnroutableLettersDropped);
+            && !self.rules.has(OldRule::OwnTargetKeepsLetters);
         queues.retain(|target| !circular(*target));
         let has_targets = !queues.is_empty();
         let arrival = self.arrival(queue, letter, reason, &queues, fields.as_deref());
@@ -506,7 +508,8 @@ impl StateMachine {
                 self.retry_now(queue, position + 1, passed_over);
             }
             Err(Blocked::ForGood | Blocked::Alone | Blocked::NoTarget { .. })
-                if self.existing_queue(queue).head.settings.is_backlog_queue() =>
+                if self.existing_queue(queue).head.settings.is_backlog_queue()
+                    && !self.awaits_route(queue, position, &route) =>
             {
                 self.remove(queue, position, RemovalReason::Dropped);
                 self.retry_now(queue, position + 1, passed_over);
@@ -540,7 +543,7 @@ impl StateMachine {
     /// Goes on behind a dead letter that must wait. One that joins a line is not looked at again, and so does not count.
     fn pass_over(&mut self, queue: QueueId, position: u64, full_target: Option<QueueId>, passed_over: u32) {
         let (least, most) = PASSED_OVER_MAX.into_inner();
-        let most = if self.rules.has(OldRule::UnroutableLettersDropped) {
+        let most = if self.rules.has(OldRule::FewLettersPassedOver) {
             least
         } else {
             most

@@ -25,7 +25,7 @@ use quorate_mutants::{elsewhere_ms, mutant};
 use crate::command::NewMessage;
 use crate::event::Change;
 use crate::exchange::{Exchange, ExchangeId, Exchanges, Headers};
-use crate::ids::{Millis, QueueId};
+use crate::ids::{ConsumerId, Millis, QueueId};
 use crate::legacy::OldRule;
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
@@ -245,6 +245,11 @@ impl StateMachine {
         let live = last.and_then(|position| queue.records.get(position));
         let live = live.filter(|record| !matches!(record.state, State::Dead { .. }));
         let live = live.filter(|record| !is_retry || record.lease().is_none());
+        let live = live.filter(|record| {
+            record
+                .consumer()
+                .is_none_or(|(_, id)| id != ConsumerId::REMOVING_GET)
+        });
         let queued = live.map(|record| Original {
             first: record.id,
             state: MessageState::of(&record.state),

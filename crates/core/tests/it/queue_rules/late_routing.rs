@@ -9,7 +9,7 @@ use quorate_core::command::{
     Publish, SettingsPatch, StoredFields, Target, Verdict,
 };
 use quorate_core::ids::{ConsumerId, MessageId, Millis, VhostName};
-use quorate_core::limits::DISTINCT_FIELDS_MAX;
+use quorate_core::limits::{DISTINCT_FIELDS_MAX, ROUTE_WAIT, ROUTE_WAITERS_MAX};
 use quorate_core::quota::{Quota, QuotaOwner};
 
 use crate::log::{
@@ -296,7 +296,46 @@ fn waiting_dead_letters_outlive_their_queue_however_it_ends() {
             stored.log.settle(&[letter], &Verdict::Ack);
             stored.log.pass(1_000);
         }
+        assert_eq!(
+            stored.log.broker.probes(None).count(),
+            5,
+            "the unroutable one waits"
+        );
+        stored.log.pass(ROUTE_WAIT.0);
+        stored.log.pass(1_000);
         assert_eq!(stored.log.broker.probes(None).count(), 4, "work, a, b and own");
+    }
+}
+
+#[test]
+fn a_few_ended_queues_keep_dead_letters_for_a_missing_target() {
+    for (version, quota, kept) in [
+        (MachineVersion::NEWEST, None, ROUTE_WAITERS_MAX),
+        (MachineVersion::NEWEST, Some(100), 10),
+        (MachineVersion::FLOOR, None, 0),
+    ] {
+        let mut log = Log::at(version);
+        let quota = Quota {
+            queues: quota,
+            ..Quota::default()
+        };
+        let owner = QuotaOwner::Vhost(VhostName::default());
+        log.run(Command::ChangeAccess(AccessChange::SetQuota(owner, quota).into()));
+        for _ in 0..=ROUTE_WAITERS_MAX {
+            log.declare(
+                "own",
+                patch!(dead_letter_queue: Some(queue("late")), idle_ttl: Millis(10)),
+            );
+            log.publish("own", &[0]);
+            log.reject_all("own", false);
+            log.pass(1_000);
+        }
+        log.pass(1_000);
+        log.declare("late", patch!());
+        log.pass(1_000);
+        log.pass(1);
+        assert_eq!(log.counts("late").ready, kept);
+        assert_eq!(log.broker.probes(None).count(), 1);
     }
 }
 

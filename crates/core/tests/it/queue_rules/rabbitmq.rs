@@ -12,7 +12,7 @@ use quorate_core::effect::Effect;
 use quorate_core::ids::{ConsumerId, Millis, Timestamp};
 use quorate_core::outcome::{Rejection, Reply};
 
-use crate::log::{Log, binding, declare_exchange, exchange, message, queue, subscribe};
+use crate::log::{Log, SESSION, binding, declare_exchange, exchange, message, patch, queue, subscribe};
 use crate::support;
 
 fn declare_kind(log: &mut Log, name: &str, kind: ExchangeKind, settings: ExchangeSettingsPatch) {
@@ -151,6 +151,23 @@ fn the_key_of_a_dedup_header_is_taken_only_while_its_message_is_in_the_queue() {
         assert_eq!(log.counts("jobs").ready, after_the_ack, "{header}");
         log.get("jobs");
     }
+}
+
+#[test]
+fn a_get_that_removes_its_message_frees_the_key_at_once() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!(dedup_header: Some("key".to_owned())));
+    let message = with_header("", "key", ("key", ""));
+    let publish = Command::Publish(Publish::to_queue(queue("jobs"), vec![message]));
+    log.run(publish.clone());
+    log.run(Command::Get {
+        session: SESSION,
+        consumer: ConsumerId::REMOVING_GET,
+        queue: queue("jobs"),
+    });
+    log.run(publish);
+    let counts = log.counts("jobs");
+    assert_eq!((counts.leased, counts.ready), (1, 1));
 }
 
 #[test]

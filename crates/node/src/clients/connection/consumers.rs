@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
+use quorate_core::MachineVersion;
 use quorate_core::command::{Command, SettingsPatch, Settlement};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, QueueName};
@@ -170,10 +171,15 @@ impl Connection {
         Session::set_shared_credit(self.session().await?, group, credit).await
     }
 
-    /// Leases the next message of a queue until it is settled or the connection ends.
-    pub async fn get(&self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
+    /// Leases the next message of a queue until it is settled or the connection ends. A get that `removes` is one whose caller
+    /// acks or rejects the message as soon as that is sent.
+    pub async fn get(&self, queue: QueueName, removes: bool) -> Result<Option<Leased>, BrokerError> {
+        let consumer = match removes && self.broker.machine_version() >= MachineVersion::V7 {
+            true => ConsumerId::REMOVING_GET,
+            false => ConsumerId::GET,
+        };
         loop {
-            let got = self.get_once(&queue).await;
+            let got = self.get_once(&queue, consumer).await;
             match got.as_ref().err().and_then(BrokerError::refusing_move) {
                 Some(id) => self.requester.wait_for_move(id).await?,
                 None => return got,
@@ -181,11 +187,11 @@ impl Connection {
         }
     }
 
-    async fn get_once(&self, queue: &QueueName) -> Result<Option<Leased>, BrokerError> {
+    async fn get_once(&self, queue: &QueueName, consumer: ConsumerId) -> Result<Option<Leased>, BrokerError> {
         let attached = self.session().await?;
         // Its own requeues may still be on their way to a partition, or wait for a move.
         self.wait_for_shards().await;
-        let leased = Session::get(attached, &self.requester, queue, |group| {
+        let leased = Session::get(attached, &self.requester, queue, consumer, |group| {
             self.entry.0.note_use(group);
         })
         .await?;

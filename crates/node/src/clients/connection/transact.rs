@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use quorate_core::command::{self, Command, Settlement};
-use quorate_core::limits::TRANSACTION_ROUTES_MAX;
 use quorate_core::outcome::Reply;
 use quorate_mutants::mutant;
 
@@ -50,7 +49,6 @@ impl Connection {
         publishes: Vec<Publish>,
     ) -> Result<Reply, BrokerError> {
         let mut transaction = self.encode(settlements, publishes)?;
-        self.check_copies(&transaction.publishes)?;
         self.skip_deleted_queues(&mut transaction.settlements);
         while !transaction.settlements.is_empty() {
             let refusal = match self.submit_transaction(channel, transaction.clone()).await {
@@ -69,15 +67,6 @@ impl Connection {
             true => Ok(Reply::Done),
             false => self.submit_transaction(channel, transaction).await,
         }
-    }
-
-    /// The state machine has a limit of its own, which is enough for a node with much memory.
-    fn check_copies(&self, publishes: &[command::Publish]) -> Result<(), BrokerError> {
-        let copies_max = self.broker.limits().transaction_copies();
-        if copies_max == TRANSACTION_ROUTES_MAX {
-            return Ok(());
-        }
-        check_size("copies", self.broker.copies_of(publishes), copies_max)
     }
 
     fn encode(&self, settlements: Vec<Settlement>, publishes: Vec<Publish>) -> Result<Encoded, BrokerError> {

@@ -46,8 +46,25 @@ impl Content {
         }
     }
 
+    /// Makes the dedup id of a command from that of this content. `given` has the marks of the gateway, and is None under a machine
+    /// version without marks.
+    pub(crate) fn mark_dedup_id(&self, dedup_id: &mut String, given: Option<DedupMarks>) {
+        let mut marks = given.map(|given| self.dedup_marks(given)).unwrap_or_default();
+        let has_age = marks.is_retry() && marks.origin.is_some_and(Origin::has_age);
+        // A cancel must name the id of its messages.
+        let keeps_id = has_age || self.is_cancel();
+        let own_id = if keeps_id { None } else { self.dedup_id_of_retry() };
+        match own_id {
+            // That id would count in every queue.
+            Some(_) if marks.is_of_plugin => marks.origin = Some(Origin::OF_UNKNOWN_AGE),
+            Some(own_id) => (*dedup_id, marks) = (own_id, DedupMarks::default()),
+            None => marks.origin = marks.origin.filter(|origin| origin.has_age()),
+        }
+        marks.append_to(dedup_id);
+    }
+
     /// The marks that follow from the headers, added to those that a gateway has given.
-    pub(crate) fn dedup_marks(&self, given: DedupMarks) -> DedupMarks {
+    fn dedup_marks(&self, given: DedupMarks) -> DedupMarks {
         let has = |name| self.header(name).is_some();
         let marks = DedupMarks {
             is_of_plugin: self.is_of_amqp() && has(DEDUPLICATION_HEADER) && !has(DEDUP_ID_HEADER),
@@ -67,7 +84,7 @@ impl Content {
 
     /// The dedup id of an AMQP consumer's retry whose age is unknown, as it is under machine version 6. The framework's
     /// headers and the body make the id one of its own, so the retry is no duplicate and replaces nothing.
-    pub(crate) fn dedup_id_of_retry(&self) -> Option<String> {
+    fn dedup_id_of_retry(&self) -> Option<String> {
         let mut attempt = self.retry_counters();
         let is_known_retry = self
             .origin(&self.dedup_id)

@@ -45,7 +45,6 @@ use quorate_core::command::{Command, Request, Settlement, Verdict, annotation_by
 use quorate_core::ids::{RequestId, SessionId, ShardId};
 use quorate_core::outcome::Reply;
 use quorate_core::placement::ShardChange;
-use quorate_raft::Consensus;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -178,13 +177,14 @@ impl Pipeline {
 
     async fn reserve_space(
         &self,
-        consensus: &Consensus,
+        groups: &RaftGroups,
         item: &mut Item,
         command: &Command,
         contents: &[Bytes],
     ) -> Result<(), BrokerError> {
         let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
-        let work = work::weight(consensus, command)?;
+        let consensus = &groups.root().consensus;
+        let work = work::weight(consensus, groups.limits(), command)?;
         // Bindings can be added before the leader admits it, so the leader estimates a batch of messages again.
         item.work = if contents.len() == 1 { work } else { 0 };
         let weight = bytes + work;
@@ -308,7 +308,7 @@ impl Submitter<'_> {
         if !contents.is_empty() {
             pipeline.wait_while_held(source).await;
             pipeline
-                .reserve_space(&self.groups.root().consensus, &mut item, &command, &contents)
+                .reserve_space(&self.groups, &mut item, &command, &contents)
                 .await?;
         }
         (item.command, item.caller) = (Some(command), Some(self.caller.clone()));

@@ -17,12 +17,13 @@ impl Session {
         session: &Mutex<Self>,
         requester: &Requester,
         queue: &QueueName,
+        consumer: ConsumerId,
         on_group: impl FnOnce(ShardId),
     ) -> Result<Option<Leased>, BrokerError> {
         let shards = requester.groups().groups_of(queue).await;
         let get = Command::Get {
             session: session.lock().id(),
-            consumer: ConsumerId::GET,
+            consumer,
             queue: queue.clone(),
         };
         requester.check_before_forwarding(&get).await?;

@@ -148,7 +148,7 @@ fn a_declare_a_bind_and_a_move_visit_only_what_they_are_linked_to() {
     let work = |root: &Log| {
         commands
             .each_ref()
-            .map(|command| root.broker.work(command, usize::MAX))
+            .map(|command| root.broker.work(command, usize::MAX).steps)
     };
     let alone = work(&root);
     for number in 0..200 {
@@ -182,9 +182,12 @@ fn a_declare_a_bind_and_a_move_visit_only_what_they_are_linked_to() {
     apply(&mut root, begin("new", "one"));
     let (id, reason) = (root.broker.index(), String::new());
     assert!(
-        root.broker.work(
-            &change(PlacementChange::Move(MoveStep::Cancel { id, reason })),
-            usize::MAX
-        ) >= 200
+        root.broker
+            .work(
+                &change(PlacementChange::Move(MoveStep::Cancel { id, reason })),
+                usize::MAX
+            )
+            .steps
+            >= 200
     );
 }
