@@ -106,8 +106,8 @@ ALLOWED = (
     Row(
         "Dead letters",
         "A dead letter waits in its queue while one of its targets is full, while its exchange is missing, "
-        "or while it has no route. One that would go round in a cycle stays in the dead set.<br>If dead "
-        "letters and other "
+        "or while it has no route. One that would go round in a cycle stays in the dead set, unless it has "
+        "expired or was evicted, and its own queue is its only target.<br>If dead letters and other "
         "messages reach a queue at the same time, their order may differ from RabbitMQ's. A length limit may "
         "then drop another message.<br>Two rules are those of RabbitMQ 3: the broker adds to an `x-death` "
         "header that the publisher has set, and `x-dead-letter-routing-key` removes `CC`.<br>RabbitMQ takes "
