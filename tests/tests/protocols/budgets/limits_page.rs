@@ -18,7 +18,7 @@ const WITHOUT_ROW: &[(&str, &[&str])] = &[
     ("part of one request, whose memory `rules::memory` and `rules::decoding` check on every protocol", &[
         "Nesting of", "Messages in one", "[Fields]", "Publishes in one", "Data that one", "Copies made by", "[Routing work]",
         "Routing work", "Settlements in one", "Keys in `CC`", "Connections that one", "Frames of a", "Redis command", "Filters of",
-        "One request of", "Values in one section",
+        "One request of", "Values in one section", "Those copies",
     ]),
     ("part of one response, of which a fixed number are built at a time", &[
         "Items in a page", "Work of one browse", "Response to a trace", "Bodies that a trace", "Categories of", "Listings, browses",
