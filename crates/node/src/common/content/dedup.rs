@@ -49,7 +49,7 @@ impl Content {
     /// Makes the dedup id of a command from that of this content. `given` has the marks of the gateway, and is None under a machine
     /// version without marks.
     pub(crate) fn mark_dedup_id(&self, dedup_id: &mut String, given: Option<DedupMarks>) {
-        let mut marks = given.map(|given| self.dedup_marks(given)).unwrap_or_default();
+        let mut marks = given.map_or_default(|given| self.dedup_marks(given));
         let has_age = marks.is_retry() && marks.origin.is_some_and(Origin::has_age);
         // A cancel must name the id of its messages.
         let keeps_id = has_age || self.is_cancel();

@@ -308,7 +308,7 @@ impl Submitter<'_> {
         if !contents.is_empty() {
             pipeline.wait_while_held(source).await;
             pipeline
-                .reserve_space(&self.groups, &mut item, &command, &contents)
+                .reserve_space(self.groups, &mut item, &command, &contents)
                 .await?;
         }
         (item.command, item.caller) = (Some(command), Some(self.caller.clone()));
