@@ -18,8 +18,9 @@ use crate::options::{Context, Options};
 use crate::values::{bytes, messages};
 
 /// Plugins that Quorate has built in, and those that do nothing by themselves.
-const HARMLESS_PLUGINS: [&str; 9] = [
+const HARMLESS_PLUGINS: [&str; 10] = [
     "oauth2_client",
+    "rabbitmq_amqp1_0",
     "rabbitmq_auth_mechanism_ssl",
     "rabbitmq_consistent_hash_exchange",
     "rabbitmq_delayed_message_exchange",
@@ -207,7 +208,7 @@ pub(super) async fn backlog(
             report.note(format!("{label} has {}, and RabbitMQ does not report its largest message; one above {limit} would stay", bytes(size)));
         }
         if let Some(count @ 1..) = queue.withheld_count() {
-            report.obstacle(format!("{label}: {}", remainder::withheld(count)));
+            report.obstacle(format!("{label}: {}", remainder::withheld(count, &queue)));
         }
         if let Some(room) = room.filter(|room| count > *room) {
             report.obstacle(format!(

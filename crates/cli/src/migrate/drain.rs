@@ -68,6 +68,8 @@ pub(super) enum ProblemKind {
     Deleted,
     /// An operator must act.
     Refused,
+    /// RabbitMQ fails when it delivers the next message. Each further try would use an attempt of that message.
+    Unreadable,
     /// Consumers can end it.
     Blocked,
     /// A broker does not answer.
@@ -562,6 +564,13 @@ impl Problem {
                 code: 403 | 405 | 530,
                 ..
             }) => ProblemKind::Refused,
+            // Its other internal errors, such as those of an outage, have an explanation.
+            Some(Closed { code: 541, text }) if text == "INTERNAL_ERROR" => {
+                let text = "RabbitMQ fails to deliver a message over AMQP 0-9-1, as it does for one of AMQP 1.0 with a UUID among its \
+                            properties; take that message with a client of AMQP 1.0 before you run this command again, because each try \
+                            counts toward its delivery limit";
+                return Self::new(ProblemKind::Unreadable, text.to_owned());
+            }
             _ => ProblemKind::Failed,
         };
         Self::new(kind, format!("RabbitMQ: {}", describe(error)))

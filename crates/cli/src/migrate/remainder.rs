@@ -7,6 +7,7 @@ use super::drain::{Drain, Problem, ProblemKind};
 use super::report::{Report, Row};
 use super::selection::{Queue, Selection};
 use crate::exit::{Class, Failure};
+use crate::timestamp::timestamp_text;
 use crate::values::messages;
 
 const NOT_REPORTED: &str =
@@ -27,7 +28,14 @@ pub(super) fn unseen(drain: &Drain, totals: Listing<'_>) -> Option<(Option<u64>,
             Some(left + held + withheld_count),
             format!("its consumers there hold {held}; stop them, and run this command again"),
         ),
-        _ if withheld_count > 0 => (Some(left + withheld_count), withheld(withheld_count)),
+        _ if withheld_count > 0 => {
+            let known = if listed.messages_delayed.is_some() {
+                listed
+            } else {
+                &drain.queue
+            };
+            (Some(left + withheld_count), withheld(withheld_count, known))
+        }
         (Some(count), _) if count <= left => return None,
         (Some(count), _) => (
             Some(count),
@@ -39,7 +47,22 @@ pub(super) fn unseen(drain: &Drain, totals: Listing<'_>) -> Option<(Option<u64>,
 }
 
 /// Describes the messages of [`Queue::withheld_count`].
-pub(super) fn withheld(count: u64) -> String {
+pub(super) fn withheld(count: u64, queue: &Queue) -> String {
+    let delayed = queue.messages_delayed.unwrap_or(0).min(count);
+    let until =
+        (queue.last_delayed_at).map_or_default(|at| format!(", the last until {}", timestamp_text(at)));
+    let of_delayed = format!(
+        "RabbitMQ delays {}{until}; keep --follow running until then",
+        messages(delayed)
+    );
+    match (delayed, count - delayed) {
+        (0, others) => dead_letters(others),
+        (_, 0) => of_delayed,
+        (_, others) => format!("{of_delayed}; and {}", dead_letters(others)),
+    }
+}
+
+fn dead_letters(count: u64) -> String {
     format!(
         "RabbitMQ holds back {}, such as dead letters that wait for their target; on RabbitMQ, bind a queue that has room to \
          its dead-letter exchange, and use --follow until RabbitMQ has tried them again",
@@ -143,6 +166,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn delayed_messages_are_not_called_dead_letters() {
+        let queue = json!({ "messages_delayed": 2, "last_delayed_at": 1_800_000_000_000_u64 });
+        let queue = serde_json::from_value(queue).unwrap();
+        let text = withheld(2, &queue);
+        assert!(
+            text.starts_with("RabbitMQ delays 2 messages, the last until 2027-01-15"),
+            "{text}"
+        );
+        assert!(!text.contains("dead letters") && withheld(3, &queue).contains("holds back 1 message"));
+    }
 
     #[test]
     fn a_delayed_exchange_is_empty_only_if_the_only_node_says_so() {

@@ -10,9 +10,9 @@ use super::source::Source;
 use crate::exit::Failure;
 
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
-                      messages,messages_ready,messages_unacknowledged,message_bytes,consumers,segments";
+                      messages,messages_ready,messages_unacknowledged,message_bytes,consumers,segments,messages_delayed,last_delayed_at";
 const TOTALS: &str = "queues?disable_stats=true&enable_queue_totals=true&\
-                      columns=vhost,name,type,messages,messages_ready,messages_unacknowledged";
+                      columns=vhost,name,type,messages,messages_ready,messages_unacknowledged,messages_delayed,last_delayed_at";
 const POLICY_NAMES: &str = "queues?disable_stats=true&columns=vhost,name,policy";
 /// The keys of a policy that decide whether messages wait in a queue.
 const DELAY_KEYS: [&str; 2] = ["message-ttl", "dead-letter-exchange"];
@@ -54,6 +54,9 @@ pub(super) struct Queue {
     pub(super) consumers: Option<u64>,
     /// The files of a stream.
     pub(super) segments: Option<u64>,
+    /// From RabbitMQ 4.3 on: those that wait for their delivery time or a retry, and when the last is due.
+    pub(super) messages_delayed: Option<u64>,
+    pub(super) last_delayed_at: Option<u64>,
 }
 
 impl<'a> Selection<'a> {

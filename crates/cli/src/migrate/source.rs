@@ -185,7 +185,12 @@ impl Source {
 
     /// The delivery limit of a quorum queue that has none of its own.
     pub(super) fn default_delivery_limit(&self) -> Option<u64> {
-        (!self.overview.rabbitmq_version.starts_with("3.")).then_some(20)
+        self.is_version_4_or_later().then_some(20)
+    }
+
+    /// Such a RabbitMQ has a default delivery limit, and AMQP 1.0 built in.
+    pub(super) fn is_version_4_or_later(&self) -> bool {
+        !self.overview.rabbitmq_version.starts_with("3.")
     }
 
     /// Reads `/api/PATH`.

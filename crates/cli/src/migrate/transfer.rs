@@ -262,7 +262,7 @@ impl<'a> Transfer<'a> {
     /// Also abandons the whole run if a broker has answered no drain for the timeout.
     fn gives_up(&self, problem: &Problem, has_lasted: Duration) -> bool {
         match problem.kind {
-            ProblemKind::Deleted => true,
+            ProblemKind::Deleted | ProblemKind::Unreadable => true,
             _ if self.args.follow => false,
             ProblemKind::Refused => true,
             ProblemKind::Blocked => has_lasted >= BLOCKED_FOR,
