@@ -1,20 +1,32 @@
 //! Password hashes in RabbitMQ's definitions files.
 //!
-//! RabbitMQ's hash is `base64(salt + digest(salt + password))` with a salt of 4 bytes. The state stores it as
+//! RabbitMQ's hash is `base64(salt + digest(salt + password))` with a salt of 4 bytes, or with PBKDF2 and a salt of 16. The state stores it as
 //! `$ALGORITHM$HASH` until the user's password is set again.
+
+use std::num::NonZeroU32;
 
 use argon2::password_hash::phc::PasswordHash;
 use argon2::{Algorithm, Params};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_core::access::{Secret, User};
-use ring::digest;
+use ring::{digest, pbkdf2};
 
 const SALT_BYTES: usize = 4;
 
-static RABBITMQ: [(&str, &digest::Algorithm); 2] = [
-    ("rabbit_password_hashing_sha256", &digest::SHA256),
-    ("rabbit_password_hashing_sha512", &digest::SHA512),
+const PBKDF2_SALT_BYTES: usize = 16;
+const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).unwrap();
+
+#[derive(Clone, Copy)]
+enum Scheme {
+    Digest(&'static digest::Algorithm),
+    Pbkdf2,
+}
+
+static RABBITMQ: [(&str, Scheme); 3] = [
+    ("rabbit_password_hashing_sha256", Scheme::Digest(&digest::SHA256)),
+    ("rabbit_password_hashing_sha512", Scheme::Digest(&digest::SHA512)),
+    ("rabbit_password_hashing_pbkdf2_sha256", Scheme::Pbkdf2),
 ];
 
 /// The `hashing_algorithm` of this broker's own hashes. The `password_hash` is the PHC string in base64.
@@ -53,24 +65,45 @@ pub fn rabbitmq_password_hash(password: &[u8]) -> String {
     STANDARD.encode([&salt, digest.as_ref()].concat())
 }
 
-/// RabbitMQ stores the hash of the empty password for a user that was added without one.
+/// RabbitMQ stores the hash of the empty password for a user that was added without one. PBKDF2 takes too long to ask here, so
+/// such a hash counts as a password.
 pub(crate) fn has_password(user: &User) -> bool {
-    (user.password_hash.as_ref()).is_some_and(|hash| !matches(&hash.0, b""))
+    let is_empty = |stored| matches!(parse(stored), Some((_, Scheme::Digest(_), _))) && matches(stored, b"");
+    (user.password_hash.as_ref()).is_some_and(|hash| !is_empty(&hash.0))
 }
 
 /// Whether `stored` is a RabbitMQ hash of this password.
 pub(super) fn matches(stored: &str, password: &[u8]) -> bool {
-    parse(stored).is_some_and(|(_, algorithm, hash)| {
-        let (salt, expected) = hash.split_at(SALT_BYTES);
-        digest::digest(algorithm, &[salt, password].concat()).as_ref() == expected
+    parse(stored).is_some_and(|(_, scheme, hash)| match scheme {
+        Scheme::Digest(algorithm) => {
+            let (salt, expected) = hash.split_at(SALT_BYTES);
+            digest::digest(algorithm, &[salt, password].concat()).as_ref() == expected
+        }
+        // See `has_password`.
+        Scheme::Pbkdf2 if password.is_empty() => false,
+        Scheme::Pbkdf2 => {
+            let (salt, expected) = hash.split_at(PBKDF2_SALT_BYTES);
+            pbkdf2::verify(
+                pbkdf2::PBKDF2_HMAC_SHA256,
+                PBKDF2_ROUNDS,
+                salt,
+                password,
+                expected,
+            )
+            .is_ok()
+        }
     })
 }
 
-fn parse(stored: &str) -> Option<(&'static str, &'static digest::Algorithm, Vec<u8>)> {
+fn parse(stored: &str) -> Option<(&'static str, Scheme, Vec<u8>)> {
     let (name, hash) = stored.strip_prefix('$')?.split_once('$')?;
-    let &(name, algorithm) = RABBITMQ.iter().find(|(known, _)| *known == name)?;
+    let &(name, scheme) = RABBITMQ.iter().find(|(known, _)| *known == name)?;
     let hash = STANDARD.decode(hash).ok()?;
-    (hash.len() == SALT_BYTES + algorithm.output_len()).then_some((name, algorithm, hash))
+    let bytes = match scheme {
+        Scheme::Digest(algorithm) => SALT_BYTES + algorithm.output_len(),
+        Scheme::Pbkdf2 => PBKDF2_SALT_BYTES + digest::SHA256_OUTPUT_LEN,
+    };
+    (hash.len() == bytes).then_some((name, scheme, hash))
 }
 
 #[cfg(test)]
@@ -95,6 +128,17 @@ mod tests {
                 "{algorithm} {hash}"
             );
         }
+    }
+
+    #[test]
+    fn a_pbkdf2_hash_matches_its_password_unless_that_is_empty() {
+        let stored = |hash| imported_password_hash(RABBITMQ[2].0, hash).unwrap().0;
+        let of_test12 = stored("AAECAwQFBgcICQoLDA0ODxTE56M7zvew00TL+bw4s8IOKMvxCdIIyAfZyi6eagjm");
+        assert!(matches(&of_test12, b"test12") && !matches(&of_test12, b"test13"));
+        assert!(!matches(
+            &stored("AAECAwQFBgcICQoLDA0OD/+oHErN9LE5Q4QAXwqvCD3Ux7rpfY3EZlgez3W7AF65"),
+            b""
+        ));
     }
 
     #[test]
