@@ -6,7 +6,8 @@ use super::keys::Key;
 use super::{Translation, Variables, tls};
 
 /// The plugins whose function is built in.
-pub(super) const BUILT_IN_PLUGINS: [&str; 7] = [
+pub(super) const BUILT_IN_PLUGINS: [&str; 8] = [
+    "rabbitmq_amqp1_0",
     "rabbitmq_auth_mechanism_ssl",
     "rabbitmq_consistent_hash_exchange",
     "rabbitmq_delayed_message_exchange",
