@@ -196,7 +196,12 @@ pub(crate) fn settings_pairs(settings: &QueueSettings) -> Vec<(String, String)> 
                     "group rate limit",
                     rate_text(&settings.group_rate_limit, settings.group_rate_burst),
                 ),
-                "dead-letter-exchange"
+                "count-only-failures" if settings.count_only_failures == Some(true) => {
+                    ("attempts", "only failures count".to_owned())
+                }
+                "count-only-failures"
+                | "strict-priorities"
+                | "dead-letter-exchange"
                 | "dead-letter-key"
                 | "backoff-max"
                 | "group-weight"
@@ -261,6 +266,9 @@ fn backoff_text(settings: &QueueSettings) -> String {
 
 fn priorities_text(settings: &QueueSettings) -> String {
     match settings.priority_ageing {
+        _ if settings.strict_priorities == Some(true) && settings.max_priority == Some(0) => {
+            "strict, from 0 to 31".to_owned()
+        }
         None | Some(Duration::ZERO) => "strict".to_owned(),
         Some(ageing) => format!("raised by one every {}", span(ageing)),
     }

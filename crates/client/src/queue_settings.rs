@@ -259,6 +259,18 @@ queue_settings! {
         "Longest delay by replacements (0: unlimited)",
         "With --dedup-mode replace: the longest wait from the first of the replaced publishes, 0s = unlimited [new \
          queue: 0s]";
+    /// Whether only a failure uses an attempt, and not a message that an AMQP consumer returns or holds past its timeout.
+    /// Default: false, except in a quorum queue that an AMQP client declares.
+    count_only_failures: bool = count_only_failures, Flag, Retries, "count-only-failures",
+        "Count only failures as attempts",
+        "A message that an AMQP consumer returns, as with basic.nack, or holds past its timeout uses no attempt [new queue: \
+         false, and true for AMQP's quorum queues]";
+    /// Whether a queue whose `max_priority` is 0 has the 32 priorities of RabbitMQ's quorum queues. Default: false, except in a
+    /// quorum queue that an AMQP client declares.
+    strict_priorities: bool = strict_priorities, Flag, Order, "strict-priorities",
+        "32 priorities, as in RabbitMQ",
+        "With --max-priority 0: priorities from 0 to 31, where a message without one has 4 [new queue: false, and true for \
+         AMQP's quorum queues]";
 }
 
 /// A field that is named like a keyword is a raw identifier.

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection};
 use bytes::Bytes;
-use quorate_node::BrokerError;
-use quorate_node::connection::Connection as Handle;
+use quorate_node::connection::{Availability, Connection as Handle};
 use quorate_node::memory::{Charge, Decoding, Use};
 use quorate_node::socket::Progress;
 use quorate_node::types::{ConsumerId, Millis, Settlement};
 use quorate_node::wait;
+use quorate_node::{BrokerError, Reason};
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::sync::Semaphore;
 
@@ -53,6 +53,8 @@ pub(crate) struct Connection {
     pub(crate) in_flight: VecDeque<InFlight>,
     pub(crate) settlements: Settlements,
     pub(crate) timeout_timer: Timer,
+    /// See [`may_hold_more`](crate::stream::may_hold_more).
+    pub(crate) room_timer: Timer,
     /// The sum of [`Channel::buffered_bytes`].
     pub(crate) buffered_bytes: usize,
 }
@@ -75,6 +77,7 @@ impl Connection {
             in_flight: VecDeque::new(),
             settlements: Settlements::default(),
             timeout_timer: Timer::default(),
+            room_timer: Timer::default(),
             buffered_bytes: 0,
         }
     }
@@ -90,7 +93,7 @@ impl Connection {
             self.requeue_counted();
         }
         let Self { mut wire, handle, .. } = self;
-        end_session(&mut wire, handle, &fault).await;
+        let fault = end_session(&mut wire, handle, fault).await;
         wire.close(fault).await;
     }
 
@@ -142,6 +145,7 @@ impl Connection {
                 () = self.streams.wait() => {}
                 () = self.settlements.wait() => {}
                 () = self.timeout_timer.wait() => self.stop_timed_out_consumers(),
+                () = self.room_timer.wait() => self.look_for_room(),
                 () = self.handle.wait_for_event_before(can_deliver, &self.starting) => {}
                 stepped = self.wire.step(may_read) => match stepped {
                     // What the client has sent before is still carried out. The next read then fails again.
@@ -412,16 +416,24 @@ impl Connection {
     }
 }
 
-/// Ends the broker's side of a connection whose tasks have ended.
-pub(crate) async fn end_session(wire: &mut Wire, handle: Arc<Handle>, fault: &Fault) {
+/// Ends the broker's side of a connection whose tasks have ended. Returns what the client is told.
+pub(crate) async fn end_session(wire: &mut Wire, handle: Arc<Handle>, fault: Fault) -> Fault {
     let mut handle = Arc::into_inner(handle).expect("the tasks of the connection have ended");
     match fault {
-        // The answer tells the client that its exclusive queues are gone and its messages are back.
-        // Discarded: if the socket breaks meanwhile, the end of the session is submitted all the same.
-        Fault::ClosedByClient => drop(wire.during(handle.close()).await),
+        // The answer tells the client that its acks are applied, its exclusive queues are gone and its messages are back.
+        Fault::ClosedByClient => {
+            // If the socket breaks meanwhile, the end of the session is submitted all the same.
+            let closed = wire.during(handle.close()).await;
+            let is_cut_off = matches!(
+                *handle.availability().borrow(),
+                Availability::Closed(Reason::NoLeader, _)
+            );
+            return closed.err().filter(|_| is_cut_off).unwrap_or(fault);
+        }
         Fault::Refused(_) => wait::at_most(RELEASE_WITHIN, handle.close()).await,
         Fault::Broken(_) => {}
     }
+    fault
 }
 
 /// Asks this node's state. It may lag, so a refusal counts only if it stands after catching up.

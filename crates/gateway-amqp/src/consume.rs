@@ -22,7 +22,7 @@ use crate::channel::{Held, Mode};
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, Result};
 use crate::properties::{self, Outbound};
-use crate::settlements::{AUTO_ACK_WITHIN, AutoAck, Decision, NEXT_GET_WITHIN, settlement};
+use crate::settlements::{AUTO_ACK_WITHIN, Acked, AutoAck, Decision, NEXT_GET_WITHIN, settlement};
 use crate::stream::{self, Reading};
 use crate::timeout::{self, Timeout};
 use crate::topology::{REPLY_TO, Scope, count, random_name};
@@ -443,7 +443,7 @@ impl Connection {
             if no_ack {
                 let ack = AutoAck {
                     channel: id,
-                    token: leased.token,
+                    of: Acked::Lease(leased.token),
                     delay: Some(NEXT_GET_WITHIN),
                 };
                 connection
@@ -554,7 +554,7 @@ impl Connection {
         if no_ack {
             let ack = AutoAck {
                 channel,
-                token: leased.token,
+                of: Acked::Lease(leased.token),
                 delay: may_delay_ack.then_some(AUTO_ACK_WITHIN),
             };
             self.settlements.auto_acks.push(&self.wire.socket, ack);

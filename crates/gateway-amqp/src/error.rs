@@ -3,11 +3,13 @@
 use std::fmt::Display;
 
 use amq_protocol::types::ShortString;
+use fe2o3_amqp_types::definitions::Fields;
 use quorate_node::access::without_tokens;
 use quorate_node::types::Rejection;
 use quorate_node::{BrokerError, Class, Reason};
 use quorate_rabbitmq::arguments::Invalid;
 use quorate_rabbitmq::table::short;
+use serde_amqp::Value;
 
 use crate::v1::{RESOURCE_LIMIT_EXCEEDED, UNAUTHORIZED_ACCESS};
 
@@ -35,6 +37,8 @@ pub(crate) struct Refusal {
     pub(crate) is_outage: bool,
     /// Its error condition in AMQP 1.0, if that does not follow from the code.
     pub(crate) condition: Option<&'static str>,
+    /// The `info` of that error.
+    pub(crate) info: Option<Box<Fields>>,
 }
 
 /// Class id and method id.
@@ -103,6 +107,7 @@ impl Code {
             method: (0, 0),
             is_outage: false,
             condition: None,
+            info: None,
         })
     }
 }
@@ -137,6 +142,18 @@ impl Fault {
     pub(crate) fn with_condition(mut self, condition: &'static str) -> Self {
         if let Self::Refused(refusal) = &mut self {
             refusal.condition = Some(condition);
+        }
+        self
+    }
+
+    /// The same, with these details in AMQP 1.0.
+    pub(crate) fn with_info(mut self, info: impl IntoIterator<Item = (&'static str, Value)>) -> Self {
+        if let Self::Refused(refusal) = &mut self {
+            refusal.info = Some(Box::new(
+                info.into_iter()
+                    .map(|(name, value)| (name.into(), value))
+                    .collect(),
+            ));
         }
         self
     }

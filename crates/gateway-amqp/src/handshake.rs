@@ -215,7 +215,7 @@ fn start(mechanisms: &str) -> Start {
             ("product", string("Quorate")),
             ("version", string(env!("CARGO_PKG_VERSION"))),
             ("platform", string("Rust")),
-            ("rabbitmq_compatibility", string("4.2")),
+            ("rabbitmq_compatibility", string("4.4")),
             ("capabilities", AMQPValue::FieldTable(capabilities)),
         ]),
         mechanisms: mechanisms.into(),

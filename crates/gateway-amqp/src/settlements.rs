@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
+use quorate_node::broker::Unsettled;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::socket::{Progress, SEND_WITHIN, Unsent};
-use quorate_node::types::{Settlement, Token, Verdict};
+use quorate_node::types::{Millis, Settlement, Token, Verdict};
 use quorate_rabbitmq::requeue::Requeue;
 use tokio::time::Instant;
 
@@ -33,9 +34,15 @@ pub(crate) struct Settlements {
 pub(crate) struct AutoAck {
     /// In AMQP 1.0, the number of its link.
     pub(crate) channel: u16,
-    pub(crate) token: Token,
+    pub(crate) of: Acked,
     /// How long it may then wait for the connection's next command. None = not at all.
     pub(crate) delay: Option<Duration>,
+}
+
+pub(crate) enum Acked {
+    Lease(Token),
+    /// The stored offset of a named reader stays before it, unless it is acked.
+    Offset(Unsettled),
 }
 
 /// What a client says of a delivery.
@@ -47,14 +54,22 @@ pub(crate) enum Decision {
 }
 
 pub(crate) fn settlement(handle: &Handle, token: Token, decision: Decision) -> Settlement {
-    let verdict = match decision {
-        Decision::Ack => Verdict::Ack,
-        Decision::Discard => Verdict::rejection(handle.broker().machine_version(), String::new()),
-        Decision::Requeue(how) => {
-            (handle.settings_of_lease(token, |settings| how.verdict(settings))).unwrap_or(Verdict::Release)
-        }
-    };
+    let verdict = verdict(handle, token, decision, None);
     Settlement { token, verdict }
+}
+
+/// `delay` is one that the client has asked for.
+pub(crate) fn verdict(handle: &Handle, token: Token, decision: Decision, delay: Option<Millis>) -> Verdict {
+    let version = || handle.broker().machine_version();
+    match decision {
+        Decision::Ack => Verdict::Ack,
+        Decision::Discard => Verdict::rejection(version(), String::new()),
+        Decision::Requeue(how) => {
+            let version = version();
+            let verdict = handle.settings_of_lease(token, |settings| how.verdict(settings, version, delay));
+            verdict.unwrap_or(Verdict::Release)
+        }
+    }
 }
 
 /// The requeues for the leases of a closing connection that count as failed attempts. The end of its session releases the other leases.
@@ -87,7 +102,14 @@ impl Settlements {
 
     /// Makes the acks of the deliveries ready that have come so far.
     pub(crate) fn ack_deliveries(&mut self, wire: &Wire, progress: Progress) {
-        for AutoAck { token, delay, .. } in self.auto_acks.take(&wire.socket, progress) {
+        for AutoAck { of, delay, .. } in self.auto_acks.take(&wire.socket, progress) {
+            let token = match of {
+                Acked::Lease(token) => token,
+                Acked::Offset(named) => {
+                    named.settle(true);
+                    continue;
+                }
+            };
             self.settle_at = match delay {
                 Some(delay) if self.ready.is_empty() => Some(Instant::now() + delay),
                 Some(_) if self.ready.len() < AUTO_ACKS_MAX => self.settle_at,
@@ -104,7 +126,11 @@ impl Settlements {
     pub(crate) fn withdraw_auto_acks(&mut self, wire: &Wire, channel: u16) -> Vec<Token> {
         self.ack_deliveries(wire, Progress::Sent);
         let withdrawn = self.auto_acks.take_matching(|ack| ack.channel == channel);
-        withdrawn.into_iter().map(|ack| ack.token).collect()
+        let tokens = withdrawn.into_iter().filter_map(|ack| match ack.of {
+            Acked::Lease(token) => Some(token),
+            Acked::Offset(_) => None,
+        });
+        tokens.collect()
     }
 
     /// Submits the last settlements, before the session ends and releases the rest.

@@ -5,13 +5,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::vec;
 
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use quorate_node::activity::Count;
 use quorate_node::broker::{Claim, ReadOptions, StreamMessage, StreamPage, StreamReader, Unsettled};
 use quorate_node::connection::Connection as Handle;
+use quorate_node::memory::{Charge, Use};
 use quorate_node::panics;
 use quorate_node::session::Subscription;
 use quorate_node::types::{ConsumerId, QueueId, QueueName, Timestamp};
@@ -19,11 +20,14 @@ use quorate_node::{BrokerError, Class};
 use quorate_rabbitmq::message;
 use quorate_rabbitmq::streams::{self, ConsumerOptions};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
+use tokio::time::Instant;
 
 use crate::channel::{Channel, Held};
 use crate::connection::Connection;
 use crate::error::{Code, Fault, Result};
 use crate::settlements::Decision;
+use crate::timeout::Timer;
+use crate::wire::Wire;
 
 /// The reads of a connection's stream consumers, and their turns.
 #[derive(Default)]
@@ -59,15 +63,49 @@ struct Page {
     _page: StreamPage,
 }
 
-/// An unacked delivery from a stream.
+/// The memory of an unsettled delivery, with its entries in the indexes.
+const SENT_BYTES: usize = 256;
+/// While memory is short, a consumer with this many unsettled deliveries gets the next when it settles one.
+const HELD_MIN: usize = 256;
+const ASK_FOR_ROOM_EVERY: Duration = Duration::from_millis(250);
+
+/// An unsettled delivery from a stream, over either version.
 pub(crate) struct Sent {
     consumer: ConsumerId,
     stream: QueueId,
     /// Of a consumer with a stored offset.
-    named: Option<Unsettled>,
+    pub(crate) named: Option<Unsettled>,
+    _memory: Charge,
+}
+
+/// Whether a consumer with so many unsettled deliveries may get another. No lease limits them, and a stream can have any number.
+/// If not, this sets the timer to ask again, because no event tells of the end of a shortage.
+pub(crate) fn may_hold_more(wire: &Wire, held: usize, timer: &mut Timer) -> bool {
+    let has_room = held < HELD_MIN || !wire.socket.control().account().is_budget_tight();
+    timer.fire_by((!has_room).then(|| Instant::now() + ASK_FOR_ROOM_EVERY));
+    has_room
 }
 
 impl Sent {
+    pub(crate) fn new(wire: &Wire, consumer: ConsumerId, stream: QueueId, named: Option<Unsettled>) -> Self {
+        Self {
+            consumer,
+            stream,
+            named,
+            _memory: wire.socket.control().account().charge(Use::Output, SENT_BYTES),
+        }
+    }
+
+    /// A stored offset stays before a delivery that the client has requeued.
+    pub(crate) fn settle(self, handle: &Handle, decision: Decision) {
+        if matches!(decision, Decision::Ack) {
+            handle.counter().add_to_queue(self.stream, Count::Acked, 1);
+        }
+        if let Some(delivery) = self.named {
+            delivery.settle(!matches!(decision, Decision::Requeue(_)));
+        }
+    }
+
     /// Whether this decision lets a stored offset pass the delivery.
     pub(crate) fn moves_offset(&self, decision: Decision) -> bool {
         self.named.is_some() && !matches!(decision, Decision::Requeue(_))
@@ -226,11 +264,8 @@ impl Connection {
             reading.read = self.streams.read(&self.handle, id, sent.reader);
         }
         let (channel, consumer_tag, stream) = (consumer.channel, consumer.tag.clone(), reading.stream);
-        let held = Held::Offset(Sent {
-            consumer: id,
-            stream,
-            named: reading.claim.as_ref().map(|claim| claim.deliver(message.offset)),
-        });
+        let named = reading.claim.as_ref().map(|claim| claim.deliver(message.offset));
+        let held = Held::Offset(Sent::new(&self.wire, id, stream, named));
         let message = message::outbound_of_stream(&reading.queue, message);
         let method = basic::Deliver {
             consumer_tag,
@@ -252,15 +287,18 @@ impl Connection {
         Ok(true)
     }
 
-    /// Frees prefetch, whatever the client says of a delivery. A stored offset stays before one that it has requeued.
+    pub(crate) fn look_for_room(&mut self) {
+        self.room_timer = Timer::default();
+        for id in Vec::from_iter(self.consumers.keys().copied()) {
+            self.change_reading(id, |_| {});
+        }
+    }
+
+    /// Frees prefetch, whatever the client says of a delivery.
     pub(crate) fn settle_offset(&mut self, sent: Sent, decision: Decision) {
-        if matches!(decision, Decision::Ack) {
-            self.handle.counter().add_to_queue(sent.stream, Count::Acked, 1);
-        }
-        if let Some(delivery) = sent.named {
-            delivery.settle(!matches!(decision, Decision::Requeue(_)));
-        }
-        self.change_reading(sent.consumer, |reading| {
+        let consumer = sent.consumer;
+        sent.settle(&self.handle, decision);
+        self.change_reading(consumer, |reading| {
             reading.held = reading.held.saturating_sub(1);
         });
     }
@@ -271,7 +309,9 @@ impl Connection {
             && let Some(reading) = &mut consumer.reading
         {
             change(reading);
-            if !reading.has_turn && reading.page.is_some() && reading.held < consumer.prefetch.into() {
+            let has_room = reading.held < consumer.prefetch.into()
+                && may_hold_more(&self.wire, reading.held as usize, &mut self.room_timer);
+            if !reading.has_turn && reading.page.is_some() && has_room {
                 reading.has_turn = true;
                 self.streams.turns.push_back(id);
             }

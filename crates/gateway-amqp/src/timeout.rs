@@ -2,8 +2,10 @@
 //!
 //! The state machine ends the lease. Only the connection knows whether its client has the delivery, so the connection stops the consumer.
 //! It does so shortly before the lease ends, and the state machine pauses the consumer in case that comes too late.
+//! [`Timeout`] has the rule for both versions of AMQP.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -29,7 +31,7 @@ pub(crate) struct Timeout {
     pub(crate) is_stopped: bool,
 }
 
-/// Fires no later than the first deadline of a connection's consumers that are not stopped.
+/// Fires no later than the first deadline that it was given.
 #[derive(Default)]
 pub(crate) struct Timer(Option<Pin<Box<Sleep>>>);
 
@@ -68,8 +70,50 @@ impl Timeout {
         self.deadlines.first_key_value().map(|(_, at)| *at)
     }
 
-    fn has_passed(&self) -> bool {
+    /// Whether a delivery has timed out. One that is still on its way to the consumer must then be released.
+    pub(crate) fn has_passed(&self) -> bool {
         self.first_deadline().is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Starts the timeout of a delivery. Tags rise.
+    pub(crate) fn start(&mut self, tag: u64, timer: &mut Timer) {
+        self.deadlines.insert(tag, Instant::now() + self.span);
+        timer.fire_by(self.first_deadline().filter(|_| !self.is_stopped));
+    }
+
+    /// Returns whether the consumer must be stopped now. If it goes on, this sets the timer for it.
+    pub(crate) fn check(&mut self, client: SocketAddr, timer: &mut Timer) -> bool {
+        if self.is_stopped {
+            return false;
+        }
+        self.is_stopped = self.has_passed();
+        match self.is_stopped {
+            true => {
+                tracing::warn!(%client, queue = %self.queue, "a consumer has timed out, and gets nothing more until it settles a delivery");
+            }
+            false => timer.fire_by(self.first_deadline()),
+        }
+        self.is_stopped
+    }
+
+    /// The client has settled a delivery. Returns whether the consumer was stopped, and goes on.
+    pub(crate) fn settle(&mut self, tag: u64, timer: &mut Timer) -> bool {
+        self.deadlines.remove(&tag);
+        while self.has_passed() {
+            self.deadlines.pop_first();
+        }
+        timer.fire_by(self.first_deadline().filter(|_| self.is_stopped));
+        std::mem::take(&mut self.is_stopped)
+    }
+
+    /// The tags from this one on that have timed out. Sets the timer for the next.
+    pub(crate) fn passed_from(&self, first: u64, timer: &mut Timer) -> Vec<u64> {
+        let (now, mut deadlines) = (Instant::now(), self.deadlines.range(first..).peekable());
+        let passed = Vec::from_iter(
+            std::iter::from_fn(|| deadlines.next_if(|(_, at)| **at <= now)).map(|(tag, _)| *tag),
+        );
+        timer.fire_by(deadlines.next().map(|(_, at)| *at));
+        passed
     }
 }
 
@@ -82,7 +126,7 @@ impl Timer {
         }
     }
 
-    fn fire_by(&mut self, deadline: Option<Instant>) {
+    pub(crate) fn fire_by(&mut self, deadline: Option<Instant>) {
         if let Some(at) = deadline
             && self.0.as_ref().is_none_or(|sleep| at < sleep.deadline())
         {
@@ -96,16 +140,10 @@ impl Connection {
     pub(crate) fn stop_timed_out_consumers(&mut self) {
         self.timeout_timer = Timer::default();
         for (id, consumer) in &mut self.consumers {
-            let Some(timeout) = consumer.timeout.as_mut().filter(|timeout| !timeout.is_stopped) else {
-                continue;
-            };
-            if timeout.has_passed() {
-                let (client, queue) = (self.wire.address, &timeout.queue);
-                tracing::warn!(%client, %queue, "a consumer has timed out, and gets nothing more until it settles a delivery");
-                timeout.is_stopped = true;
+            if (consumer.timeout.as_mut())
+                .is_some_and(|timeout| timeout.check(self.wire.address, &mut self.timeout_timer))
+            {
                 self.handle.set_credit(*id, 0);
-            } else {
-                self.timeout_timer.fire_by(timeout.first_deadline());
             }
         }
     }
@@ -133,8 +171,7 @@ impl Connection {
         if let Some(consumer) = self.consumers.get_mut(&id)
             && let Some(timeout) = &mut consumer.timeout
         {
-            timeout.deadlines.insert(tag, Instant::now() + timeout.span);
-            self.timeout_timer.fire_by(timeout.first_deadline());
+            timeout.start(tag, &mut self.timeout_timer);
             let channel = consumer.channel;
             self.channel(channel)?.timed.insert(tag, id);
         }
@@ -154,18 +191,10 @@ impl Connection {
             .iter()
             .filter_map(|(tag, _)| channel.timed.remove_entry(tag));
         for (tag, id) in Vec::from_iter(timed) {
-            let Some(consumer) = self.consumers.get_mut(&id) else {
-                continue;
-            };
-            let Some(timeout) = &mut consumer.timeout else {
-                continue;
-            };
-            timeout.deadlines.remove(&tag);
-            while timeout.has_passed() {
-                timeout.deadlines.pop_first();
-            }
-            if std::mem::take(&mut timeout.is_stopped) {
-                self.timeout_timer.fire_by(timeout.first_deadline());
+            if let Some(consumer) = self.consumers.get_mut(&id)
+                && let Some(timeout) = &mut consumer.timeout
+                && timeout.settle(tag, &mut self.timeout_timer)
+            {
                 self.handle.set_credit(id, consumer.credit());
             }
         }

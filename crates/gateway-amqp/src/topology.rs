@@ -220,7 +220,7 @@ impl Scope {
             (Err(invalid), _) => return Err(invalid.into()),
             (Ok(Some(_)), Command::Bind(binding)) => {
                 let kind = kind.unwrap_or(ExchangeKind::Direct);
-                let bind = declared::bind_with_types(binding, kind, table);
+                let bind = declared::bind(binding, kind, table);
                 self.handle.execute(bind).await?;
             }
             (Ok(_), command) => drop(self.handle.execute(command).await?),
@@ -306,7 +306,7 @@ impl Scope {
                 return Ok((declared, false));
             }
             "" if declare.passive => return Err(Code::NotFound.because("no queue ''")),
-            "" => (random_name("amq.gen-"), true),
+            "" => (random_name(&arguments::name_prefix(&declare.arguments)?), true),
             name => (short(name), false),
         };
         let name = self.handle.queue_name(queue.as_str())?;

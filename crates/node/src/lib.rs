@@ -88,10 +88,10 @@ pub mod types {
     };
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
-        Annotations, Binding, Command, DEDUP_ORIGIN_HEADER, DedupMarks, DedupMode, DelayedRetry,
-        DelayedReturns, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, Given,
-        HeaderMatch, Literal, Operation, Overflow, PurgeStates, Selector, Settings, SettingsPatch,
-        Settlement, Target, Verdict, annotation_bytes, check_annotations,
+        Annotations, Binding, Command, DEDUP_ORIGIN_HEADER, DEFERRAL_TOKEN, DedupMarks, DedupMode,
+        DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch,
+        Given, HeaderMatch, Literal, Operation, Overflow, PurgeStates, Selector, Settings, SettingsPatch,
+        Settlement, Target, Verdict, annotation_bytes, keep_shortest,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
@@ -104,8 +104,9 @@ pub mod types {
     };
     pub use quorate_core::issuer::{Claim, Issuer, IssuerSettings};
     pub use quorate_core::limits::{
-        ARGUMENT_BYTES_MAX, BACKOFF_INITIAL_DEFAULT, CREDIT_MAX, DELIVERIES_MAX, EXTRA_KEYS_MAX,
-        LABEL_BYTES_MAX, METADATA_BYTES_MAX, PARTITIONS_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX,
+        ANNOTATIONS_BYTES_MAX, ANNOTATIONS_BYTES_MIN, ARGUMENT_BYTES_MAX, BACKOFF_INITIAL_DEFAULT,
+        CREDIT_MAX, DEFERRAL_TOKENS_MAX, DELIVERIES_MAX, EXTRA_KEYS_MAX, LABEL_BYTES_MAX, METADATA_BYTES_MAX,
+        PARTITIONS_MAX, PRIORITY_MAX, QUORUM_DELIVERIES_DEFAULT, RATE_COUNT_MAX, REASON_BYTES_MAX,
         ROUTING_KEY_BYTES_MAX, SPAN_MAX, UNLIMITED_CREDIT,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};

@@ -36,7 +36,8 @@ const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
 const BURSTS: RangeInclusive<i64> = 0..=RATE_COUNT_MAX as i64;
 
 /// The arguments of a queue that are read, but neither kept nor compared on a redeclare.
-pub(crate) const NOT_COMPARED: [&str; 8] = [
+pub(crate) const NOT_COMPARED: [&str; 9] = [
+    streams::INITIAL_OFFSET,
     PLACEMENT,
     DEAD_LETTER_STRATEGY,
     QUEUE_TYPE,
@@ -114,7 +115,10 @@ pub(crate) fn import(
         false => queue_settings(vhost, table)?,
     };
     match existing {
-        Some(existing) if is_stream => streams::fit_to_native(&mut patch, existing)?,
+        Some(existing) if is_stream => {
+            streams::keep_spelling(&mut patch, existing);
+            streams::fit_to_native(&mut patch, existing)?;
+        }
         Some(existing) => keep_consumer_timeout(&mut patch, existing),
         None => {}
     }
@@ -189,6 +193,26 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
         arguments: Some(arguments.read),
         ..given
     })
+}
+
+/// What the generated name of a queue begins with.
+pub fn name_prefix(table: &FieldTable) -> Result<String> {
+    const NAME: &str = "x-name-prefix";
+    const DEFAULT: &str = "amq.gen";
+    const BYTES_MAX: usize = 64;
+    let given = field(table, NAME)
+        .and_then(as_str)
+        .filter(|prefix| !prefix.is_empty());
+    match given.unwrap_or(DEFAULT).replace(['\r', '\n'], "") {
+        prefix if prefix.len() > BYTES_MAX => {
+            Err(invalid(NAME, &format!("it has at most {BYTES_MAX} bytes")))
+        }
+        prefix if prefix.starts_with(exchanges::RESERVED_PREFIX) && prefix != DEFAULT => Err(invalid(
+            NAME,
+            &format!("the prefix {} is reserved", exchanges::RESERVED_PREFIX),
+        )),
+        prefix => Ok(format!("{prefix}-")),
+    }
 }
 
 /// The default queue type of a vhost.

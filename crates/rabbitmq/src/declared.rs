@@ -5,7 +5,6 @@
 
 use amq_protocol::types::FieldTable;
 use amq_protocol::types::generation::gen_field_table;
-use amq_protocol::types::parsing::parse_field_table;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_node::admin::JSON_DEPTH_MAX;
@@ -17,6 +16,7 @@ use serde_json::{Map, Value};
 
 use crate::arguments::{DELIVERY_LIMIT, PLACEMENT, PROPERTY_PREFIX, QUEUE_TYPE, header_match};
 use crate::exchanges::shown;
+use crate::message::{Property, PropertyList};
 use crate::table::{field_table, json_object};
 
 /// Arguments as JSON.
@@ -95,46 +95,62 @@ pub fn binding_arguments(binding: &Binding, kind: ExchangeKind, stored: Option<&
             .map(|headers| header_arguments(headers, kind))
     };
     let json = stored.and_then(|stored| stored.lines().next());
-    parsed(json).or_else(derived).unwrap_or_default()
+    let typed = || Some(json_object(&decode_table(encoded_table(stored?)?)?));
+    parsed(json).or_else(typed).or_else(derived).unwrap_or_default()
 }
 
-/// [`binding_arguments`] with the types that they were declared with, if [`bind_with_types`] has kept those.
+/// [`binding_arguments`] with the types that they were declared with, if [`bind`] has kept those.
 #[must_use]
 pub fn binding_table(binding: &Binding, kind: ExchangeKind, stored: Option<&str>) -> FieldTable {
-    let typed = || {
-        let encoded = STANDARD.decode(stored?.lines().nth(1)?).ok()?;
-        Some(parse_field_table(&encoded[..]).ok()?.1)
-    };
-    typed().unwrap_or_else(|| field_table(&binding_arguments(binding, kind, stored)))
+    let typed = stored.and_then(encoded_table).and_then(decode_table);
+    typed.unwrap_or_else(|| field_table(&binding_arguments(binding, kind, stored)))
+}
+
+/// The table in base64 that [`bind`] has kept.
+pub(crate) fn encoded_table(stored: &str) -> Option<&str> {
+    stored.lines().nth(1)
+}
+
+/// The arguments of a binding in a file, with the types of its [`encoded_table`]. That is ignored if the file's `arguments` were edited.
+pub(crate) fn typed_table(encoded: &str, arguments: &Arguments) -> FieldTable {
+    let typed = decode_table(encoded).filter(|table| json_object(table) == *arguments);
+    typed.unwrap_or_else(|| field_table(arguments))
+}
+
+fn decode_table(encoded: &str) -> Option<FieldTable> {
+    let bytes = STANDARD.decode(encoded).ok()?;
+    let mut properties = PropertyList::default();
+    // It bounds the nesting, which a file may have at any depth.
+    properties.set(Property::Headers, Some(bytes.get(size_of::<u32>()..)?.to_vec()));
+    properties.headers().ok()
 }
 
 /// The command that adds a binding which was declared with these arguments.
 #[must_use]
 pub fn bind(binding: Binding, kind: ExchangeKind, table: &FieldTable) -> Command {
-    match kept_arguments(&binding, kind, table) {
+    match kept_with_types(&binding, kind, table) {
         Some(arguments) => Command::BindAsDeclared { binding, arguments },
         None => Command::Bind(binding),
     }
 }
 
-/// [`bind`] that keeps the types. If JSON loses a type, such as the width of an integer, a second line has the encoded table in base64.
+/// What is stored of a binding's arguments. If JSON loses a type, such as the width of an integer, a second line has the encoded table in base64.
 /// A client of AMQP 1.0 needs the types, because it compares them to find the binding that it removes.
-#[must_use]
-pub fn bind_with_types(binding: Binding, kind: ExchangeKind, table: &FieldTable) -> Command {
-    let json = kept_arguments(&binding, kind, table).unwrap_or_default();
-    if binding_table(&binding, kind, Some(&json)) != *table
+pub(crate) fn kept_with_types(binding: &Binding, kind: ExchangeKind, table: &FieldTable) -> Option<String> {
+    let json = kept_arguments(binding, kind, table);
+    if binding_table(binding, kind, json.as_deref()) != *table
         && let Ok(encoded) = gen_field_table(table)(Vec::new().into())
     {
-        let arguments = format!("{json}\n{}", STANDARD.encode(encoded.write));
+        let arguments = format!("{}\n{}", stored(table), STANDARD.encode(encoded.write));
         if arguments.len() <= ARGUMENT_BYTES_MAX {
-            return Command::BindAsDeclared { binding, arguments };
+            return Some(arguments);
         }
     }
-    bind(binding, kind, table)
+    json
 }
 
 /// None if they can be derived from the binding, or if their JSON would give another binding, as that of a decimal does.
-pub(crate) fn kept_arguments(binding: &Binding, kind: ExchangeKind, table: &FieldTable) -> Option<String> {
+fn kept_arguments(binding: &Binding, kind: ExchangeKind, table: &FieldTable) -> Option<String> {
     let json = stored(table);
     let shown = parsed(Some(&json))?;
     let is_same = header_match(&field_table(&shown), Some(kind)).is_ok_and(|it| it == binding.headers);

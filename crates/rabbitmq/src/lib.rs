@@ -34,6 +34,6 @@ pub mod streams;
 pub mod table;
 
 /// The release that the management API and the metrics stand in for. Tools choose their requests by it.
-pub const RABBITMQ_VERSION: &str = "4.2.0";
+pub const RABBITMQ_VERSION: &str = "4.4.0";
 /// The cluster's name until the global parameter `cluster_name` is set.
 pub const DEFAULT_CLUSTER_NAME: &str = "quorate";

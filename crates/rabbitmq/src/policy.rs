@@ -24,6 +24,8 @@ pub const OPERATOR_POLICY: &str = "operator_policy";
 /// The state machine reads this key from the definition.
 const MAX_AGE: &str = "max-age";
 
+const UNKNOWN: &str = "is not recognised";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Key {
     /// An operator policy may have it too.
@@ -37,7 +39,7 @@ enum Key {
 }
 
 /// RabbitMQ's keys, each with those of classic and quorum queues to which RabbitMQ applies no policy that has it.
-const KEYS: [(&str, Key, &[QueueType]); 28] = [
+const KEYS: [(&str, Key, &[QueueType]); 30] = [
     ("max-length", Limit, &[]),
     ("max-length-bytes", Limit, &[]),
     ("message-ttl", Limit, &[]),
@@ -49,6 +51,8 @@ const KEYS: [(&str, Key, &[QueueType]); 28] = [
     ("dead-letter-strategy", Honoured, &[Classic]),
     ("consumer-timeout", Honoured, &[]),
     ("alternate-exchange", Honoured, &[]),
+    ("consumer-disconnected-timeout", Storage, &[]),
+    ("member-placement-tag", Storage, &[]),
     ("queue-mode", Storage, &[Quorum]),
     ("queue-version", Storage, &[]),
     ("queue-leader-locator", Storage, &[]),
@@ -180,7 +184,13 @@ pub fn definition(policy: &Policy) -> Arguments {
     parsed(Some(&policy.definition)).unwrap_or_default()
 }
 
-/// Whether RabbitMQ 4.2 accepts a key with this value in a policy of this kind.
+/// Whether a key is RabbitMQ's or the name of a setting, whatever its value.
+pub(crate) fn is_known(key: &str) -> bool {
+    let definition = Arguments::from_iter([(key.to_owned(), Value::Null)]);
+    !settings(&VhostName::default(), &definition).is_err_and(|Invalid(problem)| problem.contains(UNKNOWN))
+}
+
+/// Whether RabbitMQ 4.4 accepts a key with this value in a policy of this kind.
 pub(crate) fn is_portable(kind: PolicyKind, key: &str, value: &Value) -> bool {
     class(key).is_some_and(|class| class != Mirroring)
         && !is_native_overflow(key, value)
@@ -239,7 +249,7 @@ fn settings(vhost: &VhostName, definition: &Arguments) -> Result<(SettingsPatch,
         let invalid = |expected| Invalid(format!("invalid key '{key}': expected {expected}, got {value}"));
         if !(queue.set(&name, &given).map_err(invalid)? | exchange.set(&name, &given).map_err(invalid)?) {
             return Err(Invalid(format!(
-                "the key '{key}' is not recognised; a policy takes RabbitMQ's keys, such as max-length, and the names of settings, \
+                "the key '{key}' {UNKNOWN}; a policy takes RabbitMQ's keys, such as max-length, and the names of settings, \
                  such as backoff_initial_ms, but no plugin's keys"
             )));
         }

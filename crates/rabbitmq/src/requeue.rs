@@ -1,9 +1,9 @@
 //! What it costs a message to be requeued, by the way in which its client requeues it.
 //!
-//! As in RabbitMQ 4.2, every requeue counts towards `x-delivery-limit`. As in 4.3, `x-delayed-retry-type` tells failed
-//! messages from returned ones.
+//! A requeued message has failed, or is returned. In a queue with `count_only_failures`, as in RabbitMQ 4.4, a return uses no
+//! attempt. In any other, as in 4.2, those of AMQP 0-9-1 do. `x-delayed-retry-type` tells the two kinds apart in every queue.
 
-use quorate_node::types::{DelayedReturns, Millis, Settings, Verdict};
+use quorate_node::types::{DelayedReturns, MachineVersion, Millis, Settings, Verdict};
 
 use crate::arguments::DELIVERY_LIMIT;
 
@@ -18,38 +18,43 @@ pub enum Requeue {
     Recover,
     /// The client closes its channel or connection, or causes an error that closes them: the message has failed.
     Close,
-    /// The outcome `released` of AMQP 1.0: the message is returned. That uses an attempt only in a queue that delays returns.
+    /// The outcome `released` of AMQP 1.0: the message is returned.
     Release,
     /// The client detaches its link of AMQP 1.0: the message is returned at once, and uses no attempt.
     Detach,
 }
 
 impl Requeue {
-    /// The verdict for a message of a queue with these settings.
+    /// The verdict for a message of a queue with these settings. `asked` is a delay that the client has asked for.
     #[must_use]
-    pub fn verdict(self, settings: &Settings) -> Verdict {
+    pub fn verdict(self, settings: &Settings, in_force: MachineVersion, asked: Option<Millis>) -> Verdict {
         let has_failed = matches!(self, Self::Reject | Self::Close);
         let is_limited = settings.deliveries_max != 0
-            && (settings.arguments.contains_key(DELIVERY_LIMIT)
+            && (settings.count_only_failures
+                || settings.arguments.contains_key(DELIVERY_LIMIT)
                 || settings.overridden_by("max_deliveries").is_some());
-        let delay = match settings.delayed_retry {
+        // Whether it uses an attempt in a queue that counts returns.
+        let (delay, is_counted) = match settings.delayed_retry {
             _ if self == Self::Detach => return Verdict::Release,
+            _ if asked.is_some() => (asked, true),
             // The state machine computes the delay, from the number of failures.
-            Some(retry) if has_failed && retry.of != DelayedReturns::Returned => None,
-            Some(retry) if !has_failed && retry.of != DelayedReturns::Failed => Some(retry.min),
-            _ if self == Self::Release => return Verdict::Release,
-            None if matches!(self, Self::Reject | Self::Nack) => None,
+            Some(retry) if has_failed && retry.of != DelayedReturns::Returned => (None, true),
+            Some(retry) if !has_failed && retry.of != DelayedReturns::Failed => (Some(retry.min), true),
+            _ if self == Self::Release => (Some(Millis(0)), false),
+            None if matches!(self, Self::Reject | Self::Nack) => (None, true),
             _ if matches!(self, Self::Recover | Self::Close) && !is_limited => return Verdict::Release,
-            _ => Some(Millis(0)),
+            _ => (Some(Millis(0)), true),
         };
         let reason = match self {
             Self::Reject | Self::Nack | Self::Release | Self::Detach => "",
             Self::Recover => "the consumer sent basic.recover",
             Self::Close => "the consumer's channel was closed",
         };
-        Verdict::Nack {
-            delay,
-            reason: reason.to_owned(),
+        let reason = reason.to_owned();
+        match is_counted && (has_failed || !settings.count_only_failures) {
+            true => Verdict::Nack { delay, reason },
+            false if in_force < MachineVersion::V7 => Verdict::Release,
+            false => Verdict::Return { delay, reason },
         }
     }
 }
@@ -63,7 +68,7 @@ mod tests {
     fn costs(arguments: &str) -> [String; 4] {
         let settings = declared(arguments).unwrap();
         [Requeue::Reject, Requeue::Nack, Requeue::Recover, Requeue::Close].map(|how| {
-            match how.verdict(&settings) {
+            match how.verdict(&settings, MachineVersion::NEWEST, None) {
                 Verdict::Nack {
                     delay: Some(delay), ..
                 } => delay.0.to_string(),
@@ -82,7 +87,29 @@ mod tests {
             costs(r#"{"x-delivery-limit": 2}"#),
             ["backoff", "backoff", "0", "0"]
         );
-        assert_eq!(Requeue::Close.verdict(&Settings::default()), Verdict::Release);
+        let of_native = Requeue::Close.verdict(&Settings::default(), MachineVersion::NEWEST, None);
+        assert_eq!(of_native, Verdict::Release);
+    }
+
+    #[test]
+    fn the_setting_decides_whether_a_return_uses_an_attempt() {
+        use Requeue::{Close, Nack, Recover, Reject, Release};
+        let counted = |count_only_failures, asked| {
+            let settings = Settings {
+                count_only_failures,
+                ..declared(r#"{"x-delivery-limit": 2}"#).unwrap()
+            };
+            let verdict = |how: &Requeue| how.verdict(&settings, MachineVersion::NEWEST, asked);
+            let all = [Reject, Close, Nack, Recover, Release].into_iter();
+            Vec::from_iter(all.filter(|how| matches!(verdict(how), Verdict::Nack { .. })))
+        };
+        assert_eq!(counted(false, None), [Reject, Close, Nack, Recover]);
+        assert_eq!(
+            counted(false, Some(Millis(5))),
+            [Reject, Close, Nack, Recover, Release]
+        );
+        assert_eq!(counted(true, None), [Reject, Close]);
+        assert_eq!(counted(true, Some(Millis(5))), [Reject, Close]);
     }
 
     #[test]

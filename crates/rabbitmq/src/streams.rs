@@ -18,9 +18,13 @@ pub const OFFSET: &str = "x-stream-offset";
 pub const FILTER: &str = "x-stream-filter";
 /// The argument that also selects the messages without a filter value.
 pub const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
-const READER: &str = "x-stream-reader";
+/// The argument with the name of a stored offset.
+pub const READER: &str = "x-stream-reader";
 /// LavinMQ's: the consumer tag is the reader's name.
 const TRACKING: &str = "x-stream-automatic-offset-tracking";
+pub(crate) const INITIAL_OFFSET: &str = "x-stream-initial-offset";
+/// A recovered cluster continues its streams at offsets of 2^47 and more, which must be above those of the lost ones.
+const INITIAL_OFFSET_MAX: i64 = 1 << 46;
 const SEGMENT_SIZE: &str = "x-stream-max-segment-size-bytes";
 const CLUSTER_SIZE: &str = "x-initial-cluster-size";
 
@@ -54,6 +58,7 @@ pub(crate) fn settings(vhost: &VhostName, table: &FieldTable, is_new: bool) -> R
     let mut arguments = Reader::new(table);
     let placement = arguments.placement()?;
     arguments.integer::<u8>("x-stream-filter-size-bytes", 16..=255)?;
+    let initial_offset = arguments.integer::<u64>(INITIAL_OFFSET, 0..=INITIAL_OFFSET_MAX)?;
     arguments.read.clear();
 
     let given = arguments.shared_settings(vhost)?;
@@ -77,6 +82,7 @@ pub(crate) fn settings(vhost: &VhostName, table: &FieldTable, is_new: bool) -> R
         bytes_max: given.stream_bytes_max(),
         dedup_window: given.dedup_window,
         placement,
+        offset_min: initial_offset.filter(|offset| is_new && *offset > 0),
         declared_arguments: Some(declared::stored(table)),
         arguments: Some(arguments.read),
         ..SettingsPatch::default()
@@ -94,6 +100,19 @@ pub fn has_queue_arguments(table: &FieldTable) -> bool {
 /// Whether [`fit_to_native`] compares this argument with a setting.
 pub(crate) fn is_limit(name: &str) -> bool {
     name == MAX_AGE || SHARED.contains(&name)
+}
+
+/// Changes a redeclare so that another spelling of the same `x-max-age`, such as `24h` for `1D`, does not conflict.
+pub(crate) fn keep_spelling(redeclare: &mut SettingsPatch, existing: &Settings) {
+    if let Some(asked) = redeclare
+        .arguments
+        .as_mut()
+        .and_then(|asked| asked.get_mut(MAX_AGE))
+        && let Some(is) = existing.arguments.get(MAX_AGE)
+        && parse_max_age(is) == parse_max_age(asked)
+    {
+        asked.clone_from(is);
+    }
 }
 
 /// Refuses a redeclare whose limits differ from the settings of a natively declared stream, which has no arguments to compare.

@@ -72,7 +72,8 @@ async fn messages_that_time_out_return_in_order_with_one_earlier_delivery() -> R
     for number in 0..10 {
         let delivery = next(&mut consumer).await?;
         assert_eq!(delivery.data, number.to_string().as_bytes());
-        let expected = table([("x-delivery-count", AMQPValue::LongLongInt(1))]);
+        let expected =
+            table(["x-acquired-count", "x-delivery-count"].map(|name| (name, AMQPValue::LongLongInt(1))));
         assert_eq!(delivery.properties.headers(), &Some(expected));
     }
     Ok(())

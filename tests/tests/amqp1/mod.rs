@@ -1,6 +1,7 @@
 //! AMQP 1.0 against real nodes, where the suites of `tests/interop` cannot reach. `security::amqp1` has the logins.
 
 pub(crate) mod raw;
+mod workers;
 
 use std::collections::BTreeSet;
 
@@ -243,7 +244,6 @@ async fn wait_for_acks(cluster: &AmqpCluster, acked: u64) -> Result<()> {
     cluster.nodes.wait_until_ok("the acks", are_counted).await
 }
 
-/// The ready, the leased and the acked messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_source_may_have_a_timestamp_as_a_key() -> Result<()> {
     const MAP: u8 = 0xd1;
@@ -262,6 +262,7 @@ async fn a_repeated_source_may_have_a_timestamp_as_a_key() -> Result<()> {
     Ok(())
 }
 
+/// The ready, the leased and the acked messages.
 async fn counts(client: &Client) -> Result<[u64; 3]> {
     let counts = client.describe_queue(QUEUE).await?.counts;
     Ok([counts.ready, counts.leased, counts.acked])

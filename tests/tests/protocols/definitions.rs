@@ -89,7 +89,7 @@ async fn an_import_is_idempotent_and_its_export_gives_the_same_cluster() -> Resu
     let all = report["notes"].as_array().cloned().unwrap_or_default();
     let (differences, others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_difference);
     assert_eq!((total(&report, "created"), &json!(others)), (13, &notes));
-    assert_eq!(differences.len(), 3);
+    assert_eq!(differences.len(), 2);
     assert_eq!(total(&import(&first, "", &supported()).await?, "unchanged"), 13);
 
     let exported = export(&first).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
-use fe2o3_amqp_types::definitions::{Error, Handle, ReceiverSettleMode, Role, SenderSettleMode};
+use fe2o3_amqp_types::definitions::{Error, Fields, Handle, ReceiverSettleMode, Role, SenderSettleMode};
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Source, Target};
 use fe2o3_amqp_types::performatives::{Attach, Close, Detach, Disposition, Flow, Performative, Transfer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
@@ -357,6 +357,17 @@ impl Connection {
     /// Sets a receiver's credit, counted from the last delivery that was decoded. With `drain`, the broker uses it for the messages that
     /// are ready, and gives the rest back in a [flow](Event::Flow).
     pub fn flow(&mut self, link: Link, credit: u32, drain: bool) {
+        self.send_flow(link, credit, drain, None);
+    }
+
+    /// Sets a receiver's credit, which goes first to the messages that were deferred with this token.
+    pub fn claim(&mut self, link: Link, credit: u32, token: &str) {
+        let tokens = Value::Array(vec![Value::from(token)].into());
+        let properties = Fields::from_iter([("rabbitmq:deferral-tokens".into(), tokens)]);
+        self.send_flow(link, credit, false, Some(properties));
+    }
+
+    fn send_flow(&mut self, link: Link, credit: u32, drain: bool, properties: Option<Fields>) {
         let Some(state) = self.links.get_mut(&link).filter(|state| !state.is_detaching) else {
             return;
         };
@@ -373,7 +384,7 @@ impl Connection {
             available: None,
             drain,
             echo: false,
-            properties: None,
+            properties,
         };
         self.send_performative(&flow, &[]);
     }

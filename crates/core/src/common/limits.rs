@@ -77,6 +77,20 @@ pub const TRANSACTION_SETTLEMENTS_MAX: usize = 262_144;
 pub const TRANSACTION_ROUTES_MAX: usize = 262_144;
 /// Most bytes of the reason of a nack or a dead-lettering.
 pub const REASON_BYTES_MAX: usize = 1_024;
+/// The attempts of a message in a new quorum queue of an AMQP client: the first, and RabbitMQ's default limit of 20 redeliveries.
+pub const QUORUM_DELIVERIES_DEFAULT: u32 = 21;
+/// With `strict_priorities`, higher priorities count as this one.
+pub const STRICT_PRIORITY_MAX: u8 = 31;
+/// With `strict_priorities`, the priority of a message without one.
+pub const STRICT_PRIORITY_DEFAULT: u8 = 4;
+/// A message that was returned as often as its queue allows attempts waits this long after each further return, while others are ready.
+pub const RETURN_YIELD: Millis = Millis(1_000);
+/// That wait doubles with each further timeout, up to about an hour.
+pub const YIELD_DOUBLINGS_MAX: u32 = 12;
+/// Most tokens that one command claims deferred messages by.
+pub const DEFERRAL_TOKENS_MAX: usize = 256;
+/// The annotations of a message may grow to this many bytes also during an alarm, or at a byte quota.
+pub const ANNOTATIONS_BYTES_MIN: usize = 512;
 /// Most annotations of one message.
 pub const ANNOTATIONS_MAX: usize = 64;
 /// Most bytes of the annotations of one message, keys and values together: 16 KiB. Every node keeps them in memory.

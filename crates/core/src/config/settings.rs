@@ -219,6 +219,10 @@ settings! {
         42 dedup_mode "dedup_mode": DedupMode = DedupMode::Drop,
         /// A replacement is delayed until at most this long after the first of the replaced publishes; zero = no limit.
         43 dedup_delay_max "dedup_delay_max_ms": Millis = Millis(0),
+        /// Only a failure uses an attempt. A message that an AMQP consumer returns, or holds past its timeout, uses none.
+        44 count_only_failures "count_only_failures": bool = false,
+        /// While `priority_max` is zero, it has 32 strict priorities, in place of `two_priorities`.
+        45 strict_priorities "strict_priorities": bool = false,
     }
     unlisted {
         /// All arguments of its AMQP declare, as a JSON object.
@@ -251,6 +255,8 @@ settings! {
         113 further_policies: crate::policy::FurtherPolicies,
         /// Of a backlog queue: a dead letter without a route [waits](crate::limits::ROUTE_WAIT) before it is dropped.
         114 awaits_routes: (),
+        /// Its `deliveries_max` is the default of a quorum queue, and nobody has asked for it. In a declare, false forgoes that default.
+        115 has_implied_limit: bool,
     }
 }
 

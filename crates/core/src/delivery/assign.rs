@@ -414,7 +414,13 @@ impl StateMachine {
         share.push(self.grant(queue, position, holder, lease));
     }
 
-    fn grant(&mut self, id: QueueId, position: u64, holder: LeasedBy, lease: Option<Millis>) -> Leased {
+    pub(super) fn grant(
+        &mut self,
+        id: QueueId,
+        position: u64,
+        holder: LeasedBy,
+        lease: Option<Millis>,
+    ) -> Leased {
         self.grants = next_grant(self.grants, self.shard_role.is_some());
         self.existing_queue_mut(id).take_turn(position);
         let queue = self.existing_queue(id);

@@ -1,6 +1,7 @@
 //! Who gets which message and when: sessions, credit, assignment and settlement.
 
 pub(crate) mod assign;
+pub(crate) mod deferral;
 pub(crate) mod link_credit;
 pub(crate) mod poison;
 pub(crate) mod quantum;

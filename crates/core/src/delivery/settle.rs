@@ -1,4 +1,4 @@
-//! Ack, nack, release, extend, annotate and dead-letter.
+//! Ack, nack, release, return, extend, annotate and dead-letter.
 
 use quorate_mutants::mutant;
 
@@ -17,6 +17,8 @@ use crate::queue::{Queue, Record, State, check_lease, check_span, invalid};
 
 /// Stands for the middle of a shortened reason.
 const ELLIPSIS: &str = " … ";
+/// It is added to the reason of the verdict that follows the annotations.
+const NO_ROOM_NOTE: &str = "long annotations were left out, because of an alarm or a byte quota";
 
 impl StateMachine {
     /// Each settlement succeeds or is rejected independently.
@@ -25,19 +27,23 @@ impl StateMachine {
             let problem = format!("1 to {SETTLEMENTS_MAX}, not {}", settlements.len());
             return Err(invalid("settlements", problem));
         }
-        let settled = settlements
-            .iter()
-            .map(|settlement| self.settle_one(settlement))
-            .collect();
+        let (mut settled, mut shortened) = (Vec::with_capacity(settlements.len()), None);
+        for Settlement { token, verdict } in settlements {
+            let noted = (shortened.take() == Some(*token)).then(|| verdict.clone().noting(NO_ROOM_NOTE));
+            let verdict = noted.as_ref().unwrap_or(verdict);
+            let current = self.current(*token);
+            let current = current.inspect_err(|_| self.note_late_settlement(*token, verdict));
+            settled.push(current.and_then(|(queue, position)| {
+                verdict.check()?;
+                if let Verdict::Annotate(annotations) = verdict
+                    && self.cap_on_annotations(queue, position, annotations).is_some()
+                {
+                    shortened = Some(*token);
+                }
+                Ok(self.carry_out_verdict(queue, position, verdict))
+            }));
+        }
         Ok(Reply::Settled(settled))
-    }
-
-    fn settle_one(&mut self, settlement: &Settlement) -> Result<Settled, Rejection> {
-        let Settlement { token, verdict } = settlement;
-        let current = self.current(*token);
-        let (queue, position) = current.inspect_err(|_| self.note_late_settlement(*token, verdict))?;
-        verdict.check()?;
-        Ok(self.carry_out_verdict(queue, position, verdict))
     }
 
     /// Executes a validated verdict on a current lease.
@@ -58,6 +64,7 @@ impl StateMachine {
                 self.fail(queue, position, Returned::Nacked, reason, *delay);
             }
             Verdict::Release => self.put_back(queue, position, Returned::Released, Millis(0)),
+            Verdict::Return { delay, reason } => self.take_back(queue, position, reason, *delay),
             Verdict::DeadLetter { reason } | Verdict::Reject { reason } => {
                 self.change(queue, position, |record| record.failed(reason));
                 let stays = matches!(verdict, Verdict::DeadLetter { .. })
@@ -146,7 +153,7 @@ impl Verdict {
     /// Cuts a reason that is too long in its middle. A stack trace names its error at one end or the other.
     #[must_use]
     pub fn shortened(mut self) -> Self {
-        if let Self::Nack { reason, .. } | Self::DeadLetter { reason } | Self::Reject { reason } = &mut self
+        if let Some(reason) = self.reason_mut()
             && reason.len() > REASON_BYTES_MAX
         {
             let half = (REASON_BYTES_MAX - ELLIPSIS.len()) / 2;
@@ -159,11 +166,31 @@ impl Verdict {
         self
     }
 
+    /// Adds a note to its reason, if it has one.
+    #[must_use]
+    pub fn noting(mut self, note: &str) -> Self {
+        if let Some(reason) = self.reason_mut().filter(|_| !note.is_empty()) {
+            let separator = if reason.is_empty() { "" } else { "; " };
+            reason.extend([separator, note]);
+        }
+        self.shortened()
+    }
+
+    fn reason_mut(&mut self) -> Option<&mut String> {
+        match self {
+            Self::Nack { reason, .. }
+            | Self::Return { reason, .. }
+            | Self::DeadLetter { reason }
+            | Self::Reject { reason } => Some(reason),
+            Self::Ack | Self::Release | Self::Extend { .. } | Self::Annotate(_) => None,
+        }
+    }
+
     /// Every field is within its bounds.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         match self {
             Self::Ack | Self::Release => Ok(()),
-            Self::Nack { delay, reason } => {
+            Self::Nack { delay, reason } | Self::Return { delay, reason } => {
                 check_span("delay_ms", delay.unwrap_or_default())?;
                 check_reason(reason)
             }

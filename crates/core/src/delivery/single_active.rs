@@ -27,6 +27,13 @@ impl StateMachine {
         active.is_some_and(|active| active != (session, consumer))
     }
 
+    /// Whether this is the active consumer of a queue.
+    #[must_use]
+    pub fn is_active(&self, queue: &QueueName, session: SessionId, consumer: ConsumerId) -> bool {
+        let queue = self.names.get(queue).map(|id| self.existing_queue(*id));
+        queue.is_some_and(|queue| queue.head.active == Some((session, consumer)))
+    }
+
     /// The active consumer, if it can take a message now.
     pub(crate) fn active_recipient(&self, queue: QueueId) -> Option<Recipient> {
         let (session, id) = self.existing_queue(queue).head.active?;

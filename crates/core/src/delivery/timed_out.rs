@@ -106,6 +106,19 @@ impl StateMachine {
         self.set_timed_out(session, id, Some(timed_out));
     }
 
+    /// Whether the expiry of a lease uses no attempt. A worker that has died looks like a slow one unless it has a connection.
+    pub(crate) fn is_free_timeout(&self, queue: QueueId, position: u64) -> bool {
+        let is_of_connection = |(session, id): (SessionId, ConsumerId)| {
+            let consumer = self.sessions.by_id[&session].consumers.get(&id);
+            id.is_get() || consumer.is_some_and(|consumer| consumer.pauses_on_expiry)
+        };
+        self.existing_queue(queue).head.settings.count_only_failures
+            && self
+                .record(queue, position)
+                .consumer()
+                .is_some_and(is_of_connection)
+    }
+
     /// A current lease is about to be settled.
     #[inline]
     pub(crate) fn note_settlement(&mut self, queue: QueueId, position: u64, verdict: &Verdict) {

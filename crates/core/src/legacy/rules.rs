@@ -232,5 +232,13 @@ old_rules! {
         IdleWhileLeased,
         /// A history that gets its first message after a recovery uses the offsets of the lost one.
         HistoryBeginsAtZero,
+        /// A new quorum queue of an AMQP client has the defaults of RabbitMQ 4.2, without its delivery limit.
+        OldQuorumDefaults,
+        /// Annotations count toward no limit on bytes.
+        AnnotationsUncounted,
+        /// A dead-letter exchange does not route by annotations.
+        AnnotationsRouteNothing,
+        /// A declare cannot choose the first offset of a stream.
+        InitialOffsetIgnored,
     }
 }

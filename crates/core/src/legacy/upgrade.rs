@@ -36,7 +36,23 @@ impl StateMachine {
         if ends(OldRule::OnePolicyOfEachKind) && self.shard_role.is_none() {
             self.shadow_lower_policies();
         }
+        if ends(OldRule::AnnotationsUncounted) {
+            self.count_stored_annotations();
+        }
         self.assign_dirty_queues();
+    }
+
+    fn count_stored_annotations(&mut self) {
+        let annotated = self.queues.values().flat_map(|queue| {
+            let records = queue
+                .records
+                .iter()
+                .filter(|(_, record)| record.annotations().is_some());
+            records.map(|(position, _)| (queue.head.id, position))
+        });
+        for (queue, position) in Vec::from_iter(annotated) {
+            self.change_annotations(queue, position, |_| {});
+        }
     }
 
     /// A limit that is set from now on rejects. A queue that already has one keeps its overflow.

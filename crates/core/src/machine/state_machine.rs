@@ -15,7 +15,7 @@ use crate::common::cached_map::CachedMap;
 use crate::delivery::assign::{Pull, Waiters};
 use crate::delivery::session::{ConsumerOptions, Ending, Sessions, check_credit};
 use crate::effect::Effect;
-use crate::event::{Change, Event, Returned};
+use crate::event::{Event, Returned};
 use crate::exchange::Exchanges;
 use crate::fork::Forks;
 use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, Timestamp};
@@ -485,6 +485,12 @@ impl StateMachine {
                 consumer,
                 queue,
             } => self.get(*session, *consumer, queue),
+            Command::GetDeferred {
+                session,
+                queue,
+                tokens,
+                lease,
+            } => self.get_deferred(*session, queue, tokens, *lease),
             Command::SetSharedCredit {
                 session,
                 group,
@@ -643,17 +649,16 @@ impl StateMachine {
                 self.lease_ran_out(queue, lease.holder);
                 self.time_out_holder(queue, position);
                 self.return_link_credit_of(queue, position);
-                self.fail(queue, position, Returned::LeaseExpired, "lease expired", None);
+                match self.is_free_timeout(queue, position) {
+                    true => self.take_back_timed_out(queue, position),
+                    false => self.fail(queue, position, Returned::LeaseExpired, "lease expired", None),
+                }
             }
             State::Delayed { .. } if self.existing_queue(queue).head.settings.is_delay_queue() => {
                 self.release_delayed(queue, position);
             }
             State::Delayed { .. } if !self.is_expired(queue, position, record) => {
-                let message = record.id;
-                self.change(queue, position, |record| record.state = State::Ready);
-                self.restart_age(queue, position);
-                self.follow_due_suspect(queue, position);
-                self.emit_event(queue, message, Change::Due);
+                self.end_delay(queue, position);
             }
             State::Delayed { .. } | State::Ready => self.expire(queue, position),
             State::Dead { .. } => unreachable!("nothing falls due in a dead set"),

@@ -124,6 +124,7 @@ impl StateMachine {
             // Their size predicts their work, apart from what a limit of the entry bounds.
             Command::Settle { .. }
             | Command::Get { .. }
+            | Command::GetDeferred { .. }
             | Command::CancelConsumer { .. }
             | Command::SetCredit { .. }
             | Command::SetCreditInEpoch { .. }

@@ -1,7 +1,7 @@
 //! Annotations that the holder of a lease attaches to its message, as with AMQP 1.0's `modified` outcome.
 //!
-//! They stay with the message in every queue that it enters. A stream or a history keeps those of a dead letter. They do not count
-//! toward the bytes of a queue or a quota.
+//! They stay with the message in every queue that it enters. A stream or a history keeps those of a dead letter. They count
+//! toward the bytes of a queue and a quota. A verdict must never fail for them, so only short ones are kept when there is no room.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,10 +9,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::ids::QueueId;
-use crate::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX};
+use crate::legacy::{OldRule, Rules};
+use crate::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_BYTES_MIN, ANNOTATIONS_MAX};
 use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
-use crate::queue::{Record, invalid};
+use crate::queue::{Record, Tally, invalid};
 
 /// The annotations of a message. The broker does not interpret the values.
 pub type Annotations = BTreeMap<String, Bytes>;
@@ -44,20 +45,78 @@ pub fn annotation_bytes(annotations: &Annotations) -> usize {
         .sum()
 }
 
+/// Keeps the shortest annotations, up to [`ANNOTATIONS_MAX`] and these bytes. Returns the names of the others.
+pub fn keep_shortest(annotations: &mut Annotations, bytes_max: usize) -> Vec<String> {
+    let mut by_length = Vec::from_iter(std::mem::take(annotations));
+    by_length.sort_by_key(|(key, value)| key.len() + value.len());
+    let (mut bytes, mut left_out) = (0, Vec::new());
+    for (key, value) in by_length {
+        bytes += key.len() + value.len();
+        match bytes <= bytes_max && annotations.len() < ANNOTATIONS_MAX {
+            true => drop(annotations.insert(key, value)),
+            false => left_out.push(key),
+        }
+    }
+    left_out
+}
+
 impl StateMachine {
     /// Merges validated annotations into those of a message. If the result would exceed a limit, only the new ones stay.
     pub(crate) fn annotate(&mut self, queue: QueueId, position: u64, new: &Annotations) {
         if new.is_empty() {
             return;
         }
-        // No index depends on annotations, so this needs no `change`.
-        let record = self.existing_queue_mut(queue).records.get_mut(position);
-        let extra = record.expect("the caller saw it").extra_mut();
-        let merged = Arc::make_mut(extra.annotations.get_or_insert_default());
-        merged.extend(new.clone());
-        if check_annotations(merged).is_err() {
-            merged.clone_from(new);
+        let bytes_max = self.cap_on_annotations(queue, position, new);
+        self.change_annotations(queue, position, |merged| {
+            merged.extend(new.clone());
+            if check_annotations(merged).is_err() {
+                merged.clone_from(new);
+            }
+            if let Some(bytes_max) = bytes_max {
+                keep_shortest(merged, bytes_max);
+            }
+        });
+        if !self.rules.has(OldRule::AnnotationsRouteNothing) {
+            // The leader reads them again, with these annotations.
+            self.existing_queue_mut(queue).fields.remove(position);
         }
+    }
+
+    /// Some if a message has no room for these further annotations: the bytes that it may keep.
+    pub(crate) fn cap_on_annotations(
+        &self,
+        queue: QueueId,
+        position: u64,
+        new: &Annotations,
+    ) -> Option<usize> {
+        let mut merged =
+            (self.record(queue, position).annotations()).map_or_default(|old| Annotations::clone(old));
+        let before = annotation_bytes(&merged);
+        merged.extend(new.clone());
+        let (after, cap) = (annotation_bytes(&merged), before.max(ANNOTATIONS_BYTES_MIN));
+        let has_room = self.rules.has(OldRule::AnnotationsUncounted)
+            || after <= cap
+            || self.is_within_copy_limits(queue, (after - before) as u64);
+        (!has_room).then_some(cap)
+    }
+
+    /// Also counts their bytes again. The change must leave the deferral token of a delayed message as it is.
+    pub(crate) fn change_annotations(
+        &mut self,
+        id: QueueId,
+        position: u64,
+        change: impl FnOnce(&mut Annotations),
+    ) {
+        let rules = self.rules;
+        let queue = self.existing_queue_mut(id);
+        let record = queue.records.get_mut(position).expect("the caller saw it");
+        let before = Tally::of(record);
+        let mut annotations = record.extra_mut().annotations.take().unwrap_or_default();
+        change(Arc::make_mut(&mut annotations));
+        record.set_annotations(annotations, rules);
+        let (after, tally) = (Tally::of(record), queue.tallies.of_mut(&record.state));
+        *tally = tally.minus(before).plus(after);
+        self.count_bytes(id, after.bytes.cast_signed() - before.bytes.cast_signed());
     }
 }
 
@@ -66,10 +125,15 @@ impl Record {
         self.extra.as_ref()?.annotations.as_ref()
     }
 
-    /// Does nothing if they are empty.
-    pub(crate) fn set_annotations(&mut self, annotations: Annotations) {
+    /// For a record that is in no tally. Does nothing if they are empty.
+    pub(crate) fn set_annotations(&mut self, annotations: Arc<Annotations>, rules: Rules) {
         if !annotations.is_empty() {
-            self.extra_mut().annotations = Some(Arc::new(annotations));
+            let extra = self.extra_mut();
+            extra.annotation_bytes = match rules.has(OldRule::AnnotationsUncounted) {
+                true => 0,
+                false => annotation_bytes(&annotations) as u32,
+            };
+            extra.annotations = Some(annotations);
         }
     }
 }

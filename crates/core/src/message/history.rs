@@ -73,6 +73,8 @@ pub struct LeaseDetails {
     pub annotations: Annotations,
     /// Converts the times of its deaths. It is not sent between nodes.
     pub wall_offset: crate::WallOffset,
+    /// Its failed attempts, if only those count in its queue. It is not sent between nodes.
+    pub failures: Option<u32>,
 }
 
 impl StateMachine {
@@ -103,6 +105,7 @@ impl StateMachine {
                 .annotations()
                 .map_or_default(|shared| Annotations::clone(shared)),
             wall_offset: self.wall_offset,
+            failures: None,
         }
     }
 

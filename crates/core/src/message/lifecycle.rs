@@ -12,6 +12,7 @@ use crate::delivery::quantum::Quantum;
 use crate::effect::DeadReason;
 use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp};
+use crate::limits::{RETURN_YIELD, YIELD_DOUBLINGS_MAX};
 use crate::machine::deadlines::Due;
 use crate::machine::state_machine::StateMachine;
 use crate::outcome::RemovalReason;
@@ -62,6 +63,46 @@ impl StateMachine {
     /// expires.
     pub(crate) fn put_back(&mut self, queue: QueueId, position: u64, reason: Returned, delay: Millis) {
         self.return_with_error(queue, position, reason, "", delay);
+    }
+
+    /// Requeues a message that its consumer has returned, without using an attempt.
+    pub(crate) fn take_back(&mut self, id: QueueId, position: u64, reason: &str, delay: Option<Millis>) {
+        let (settings, record) = (&self.existing_queue(id).head.settings, self.record(id, position));
+        let delay = delay.unwrap_or_else(|| backoff(settings, record.id, record.grants));
+        let least = self
+            .surplus_returns(id, position)
+            .map_or_default(|_| RETURN_YIELD);
+        self.return_with_error(id, position, Returned::Released, reason, delay.max(least));
+    }
+
+    /// The same after a timeout. The consumer goes on when it has finished the job, so the delay grows until it outlasts that.
+    pub(crate) fn take_back_timed_out(&mut self, id: QueueId, position: u64) {
+        let doubled = |surplus: u32| Millis(RETURN_YIELD.0 << surplus.min(YIELD_DOUBLINGS_MAX));
+        let delay = self.surplus_returns(id, position).map_or_default(doubled);
+        self.put_back(id, position, Returned::LeaseExpired, delay);
+    }
+
+    /// Some if a message that comes back must let the ready ones pass: by how many its returns exceed the queue's attempts.
+    ///
+    /// No limit ends such returns, and a limit is meant to keep one message from holding up the others. But a single active consumer is
+    /// meant to keep their order.
+    fn surplus_returns(&self, id: QueueId, position: u64) -> Option<u32> {
+        let (queue, record) = (self.existing_queue(id), self.record(id, position));
+        let settings = &queue.head.settings;
+        let returns = record.grants.saturating_sub(record.failures.into());
+        let yields = || {
+            settings.deliveries_max != 0 && !settings.single_active_consumer && queue.next_ready().is_some()
+        };
+        returns.checked_sub(settings.deliveries_max).filter(|_| yields())
+    }
+
+    /// Makes a delayed message ready.
+    pub(crate) fn end_delay(&mut self, queue: QueueId, position: u64) {
+        let message = self.record(queue, position).id;
+        self.change(queue, position, |record| record.state = State::Ready);
+        self.restart_age(queue, position);
+        self.follow_due_suspect(queue, position);
+        self.emit_event(queue, message, Change::Due);
     }
 
     fn return_with_error(

@@ -24,7 +24,7 @@ use crate::message::dedup::DedupHits;
 use crate::message::dedup::id::{DedupId, dedup_id_without_marks};
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Replacement, Reply};
 use crate::queue::capacity::{Evictions, Reservations};
-use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
+use crate::queue::{Extra, Flags, Record, State, Tally, check_label, check_span, invalid};
 use crate::stream::Letter;
 
 /// A validated publish, with the destination of every message.
@@ -431,10 +431,10 @@ impl StateMachine {
                 record.history_mut().extra_keys = plan.extra_keys.to_vec();
             }
             if let Some(letter) = plan.replay.and_then(|(_, letters)| letters.get(&place)) {
-                letter.give_to(&mut record, self.wall_offset);
+                letter.give_to(&mut record, self.wall_offset, self.rules);
             }
             if copies.is_shared(place) {
-                record.shared = true;
+                record.flags.set_shared(true);
                 self.shared.count(record.content());
                 if !plan.replacing.is_empty() {
                     self.shared.count(record.content());
@@ -482,7 +482,7 @@ impl StateMachine {
             group: 0,
             failures: 0,
             priority: message.priority,
-            shared: false,
+            flags: Flags::new(message.is_lowest),
             grants: 0,
             published_at: self.now,
             expires_at: self.life_end(queue, due.unwrap_or(self.now), message.ttl),

@@ -211,6 +211,7 @@ impl StateMachine {
             keys_kept_from: None,
             has_implied_overflow: settings.is_overflow_implied().then_some(()),
             has_implied_backoff: None,
+            has_implied_limit: None,
             further_policies: None,
             ..settings.clone()
         }

@@ -4,7 +4,8 @@
 //! that is set in Quorate's own terms.
 
 use crate::command::{Overflow, Settings, SettingsPatch};
-use crate::limits::BACKOFF_INITIAL_DEFAULT;
+use crate::limits::{BACKOFF_INITIAL_DEFAULT, QUORUM_DELIVERIES_DEFAULT};
+use crate::version::MachineVersion;
 
 impl Settings {
     /// What happens at `max_length` and `max_bytes`. RabbitMQ's default, which drops messages, holds only for RabbitMQ's limits.
@@ -32,6 +33,21 @@ impl Settings {
         }
     }
 
+    /// Adds the defaults of RabbitMQ 4.4 that a declare with this patch leaves to the broker, if this is a quorum queue of an AMQP client.
+    pub fn imply_quorum_defaults(&mut self, patch: &SettingsPatch) {
+        self.has_implied_limit = None;
+        if !self.two_priorities || !self.dead_letter_history {
+            return;
+        }
+        self.count_only_failures = patch.count_only_failures.unwrap_or(true);
+        self.strict_priorities = patch.strict_priorities.unwrap_or(true);
+        let has_own_limit = self.deliveries_max != 0 || self.arguments.contains_key("x-delivery-limit");
+        if !has_own_limit && patch.has_implied_limit != Some(false) {
+            self.deliveries_max = QUORUM_DELIVERIES_DEFAULT;
+            self.has_implied_limit = Some(true);
+        }
+    }
+
     /// The settings that an update names are no longer implied. A limit on ready messages that no AMQP argument sets rejects.
     pub(crate) fn adopt_named(&mut self, patch: &SettingsPatch) {
         let mut arguments = patch.arguments.iter().flat_map(|arguments| arguments.keys());
@@ -43,6 +59,7 @@ impl Settings {
         self.has_implied_overflow.take_if(|()| patch.overflow.is_some());
         self.has_implied_backoff
             .take_if(|()| patch.backoff_initial.is_some());
+        self.has_implied_limit.take_if(|_| patch.deliveries_max.is_some());
     }
 
     /// Whether neither a declare, an update nor a policy has named the overflow.
@@ -63,6 +80,26 @@ impl Settings {
 }
 
 impl SettingsPatch {
+    /// Whether it has a setting that release 0.6.0 cannot decode.
+    pub(crate) fn needs_version_7(&self) -> bool {
+        self.count_only_failures.is_some()
+            || self.strict_priorities.is_some()
+            || self.has_implied_limit.is_some()
+    }
+
+    /// The same without the flags that are off, if the version in force does not have them.
+    #[must_use]
+    pub fn under(mut self, in_force: MachineVersion) -> Self {
+        for flag in [
+            &mut self.count_only_failures,
+            &mut self.strict_priorities,
+            &mut self.has_implied_limit,
+        ] {
+            flag.take_if(|is_set| !*is_set && in_force < MachineVersion::V7);
+        }
+        self
+    }
+
     /// Whether it sets a limit on the ready messages.
     pub(crate) fn limits_ready(&self) -> bool {
         self.ready_max.flatten().is_some() || self.ready_bytes_max.flatten().is_some()

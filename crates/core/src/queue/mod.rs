@@ -30,7 +30,7 @@ pub(crate) use groups::{GroupHead, Groups};
 pub(crate) use lookup::Lookup;
 pub(crate) use order::Order;
 pub(crate) use pages::{Page, Pages};
-pub(crate) use record::{Extra, Holder, Lease, Record, State};
+pub(crate) use record::{Extra, Flags, Holder, Lease, Record, State};
 pub(crate) use settings::{check_label, check_lease, check_span, invalid};
 pub(crate) use split::Garbage;
 
@@ -372,10 +372,14 @@ impl Tally {
     }
 
     pub(crate) fn of(record: &Record) -> Self {
+        let annotation_bytes = record
+            .extra
+            .as_ref()
+            .map_or(0, |extra| u64::from(extra.annotation_bytes));
         Self {
             count: 1,
-            bytes: u64::from(record.content_bytes),
-            properties_bytes: u64::from(record.properties_bytes),
+            bytes: u64::from(record.content_bytes) + annotation_bytes,
+            properties_bytes: u64::from(record.properties_bytes) + annotation_bytes,
         }
     }
 

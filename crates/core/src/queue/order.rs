@@ -13,6 +13,8 @@
 //! With `two_priorities`, as in RabbitMQ's quorum queues, requeued messages go first. Then high priorities go before
 //! normal ones, except that every third delivery is that of the older message.
 //!
+//! With `strict_priorities`, as in those of RabbitMQ 4.4, requeued messages go first too. The others have 32 priorities.
+//!
 //! Ready [suspects](crate::delivery::poison) are in an index of their own, so that other messages can pass them.
 
 use std::cmp::Reverse;
@@ -24,7 +26,7 @@ use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
 use crate::common::positions::Positions;
 use crate::ids::{Millis, Timestamp};
-use crate::limits::{HIGH_PRIORITY_MIN, OLDEST_EVERY};
+use crate::limits::{HIGH_PRIORITY_MIN, OLDEST_EVERY, STRICT_PRIORITY_DEFAULT, STRICT_PRIORITY_MAX};
 use crate::queue::due_times::age_key;
 
 /// The ranks of a queue with two priorities.
@@ -43,6 +45,8 @@ pub(crate) struct Order {
     pub(super) suspects: BTreeSet<(Reverse<Option<u64>>, Place)>,
     /// The delayed messages, by when they are due.
     pub(crate) delayed: BTreeSet<(Timestamp, u64)>,
+    /// Those with a [deferral token](crate::delivery::deferral), by its digest.
+    pub(crate) deferred: BTreeSet<(u128, u64)>,
     /// Positions of the leased messages, by the number of the grant.
     pub(crate) leased: BTreeMap<u64, u64>,
     /// How many of those leases a get has taken.
@@ -61,6 +65,10 @@ impl Place {
     pub(crate) fn of(record: &Record, position: u64, settings: &Settings) -> Self {
         let below = u64::from(settings.priority_max.saturating_sub(record.priority));
         let rank = match settings.priority_ageing {
+            _ if settings.has_strict_priorities() => match record.grants {
+                1.. => REQUEUED,
+                0 => HIGH + u64::from(STRICT_PRIORITY_MAX.saturating_sub(record.strict_priority())),
+            },
             _ if settings.has_two_priorities() => match (record.grants, record.priority) {
                 (1.., _) => REQUEUED,
                 (0, HIGH_PRIORITY_MIN..) => HIGH,
@@ -88,7 +96,20 @@ impl Place {
 
 impl Settings {
     fn has_two_priorities(&self) -> bool {
-        self.two_priorities && self.priority_max == 0
+        self.two_priorities && self.priority_max == 0 && !self.strict_priorities
+    }
+
+    fn has_strict_priorities(&self) -> bool {
+        self.strict_priorities && self.priority_max == 0
+    }
+}
+
+impl Record {
+    fn strict_priority(&self) -> u8 {
+        match self.priority {
+            0 if !self.flags.is_lowest() => STRICT_PRIORITY_DEFAULT,
+            given => given,
+        }
     }
 }
 
@@ -106,6 +127,7 @@ impl Order {
             }
             State::Delayed { until } => {
                 self.delayed.insert((until, position));
+                self.deferred.extend(record.deferral_digest().zip(Some(position)));
             }
             State::Leased(ref lease) => {
                 self.leased.insert(lease.grant, position);
@@ -128,6 +150,9 @@ impl Order {
             }
             State::Delayed { until } => {
                 self.delayed.remove(&(until, position));
+                if let Some(digest) = record.deferral_digest() {
+                    self.deferred.remove(&(digest, position));
+                }
             }
             State::Leased(ref lease) => {
                 self.leased.remove(&lease.grant);
@@ -145,7 +170,14 @@ impl Settings {
     }
 
     fn ranks_unlike(&self, other: &Self) -> bool {
-        let ranking = |of: &Self| (of.priority_ageing, of.priority_max, of.two_priorities);
+        let ranking = |of: &Self| {
+            (
+                of.priority_ageing,
+                of.priority_max,
+                of.two_priorities,
+                of.strict_priorities,
+            )
+        };
         ranking(self) != ranking(other)
     }
 }

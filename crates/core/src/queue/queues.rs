@@ -81,7 +81,12 @@ impl StateMachine {
         if !self.rules.has(OldRule::LosingDefaults) {
             settings.imply_defaults(patch);
         }
-        settings.offset_min = Some(first_offset(self.index)).filter(|it| *it > 0 && settings.is_stream());
+        if !self.rules.has(OldRule::OldQuorumDefaults) {
+            settings.imply_quorum_defaults(patch);
+        }
+        let is_ignored = self.rules.has(OldRule::InitialOffsetIgnored);
+        let first = first_offset(self.index).max(patch.offset_min.filter(|_| !is_ignored).unwrap_or(0));
+        settings.offset_min = Some(first).filter(|it| *it > 0 && settings.is_stream());
         settings.check()?;
         settings.check_type()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;

@@ -29,8 +29,7 @@ pub(crate) struct Record {
     pub(crate) failures: u16,
     /// As it was published.
     pub(crate) priority: u8,
-    /// Other records refer to its content too, or did.
-    pub(crate) shared: bool,
+    pub(crate) flags: Flags,
     /// Leases granted in this queue, the current one included.
     pub(crate) grants: u32,
     pub(crate) published_at: Timestamp,
@@ -40,6 +39,33 @@ pub(crate) struct Record {
     pub(crate) state: State,
     /// Few messages have these fields. They are shared, so that copying a page for a snapshot does not copy them.
     pub(crate) extra: Option<Arc<Extra>>,
+}
+
+/// Two flags of a record in one byte. The first has the encoding of the `bool` that machine version 6 has in their place.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Flags(u8);
+
+impl Flags {
+    const SHARED: u8 = 1;
+    const LOWEST: u8 = 2;
+
+    pub(crate) fn new(is_lowest: bool) -> Self {
+        Self(if is_lowest { Self::LOWEST } else { 0 })
+    }
+
+    /// Whether other records refer to its content too, or did.
+    pub(crate) fn is_shared(self) -> bool {
+        self.0 & Self::SHARED != 0
+    }
+
+    pub(crate) fn set_shared(&mut self, is_shared: bool) {
+        self.0 = self.0 & !Self::SHARED | if is_shared { Self::SHARED } else { 0 };
+    }
+
+    /// See [`NewMessage::is_lowest`](crate::command::NewMessage::is_lowest).
+    pub(crate) fn is_lowest(self) -> bool {
+        self.0 & Self::LOWEST != 0
+    }
 }
 
 /// The state of a message.
@@ -136,6 +162,9 @@ pub(crate) struct Extra {
     /// Never empty. The copies of a dead letter share them. Persisted by itself.
     #[serde(skip)]
     pub(crate) annotations: Option<Arc<Annotations>>,
+    /// The bytes of the annotations, as far as they count toward limits. An index.
+    #[serde(skip)]
+    pub(crate) annotation_bytes: u32,
 }
 
 impl Record {
@@ -154,7 +183,7 @@ impl Record {
         ContentRef {
             id: self.id,
             bytes: self.content_bytes,
-            is_shared: self.shared,
+            is_shared: self.flags.is_shared(),
         }
     }
 
@@ -289,7 +318,7 @@ impl Record {
             group: 0,
             failures: 0,
             priority: 0,
-            shared: false,
+            flags: Flags::default(),
             grants: 0,
             published_at: Timestamp(0),
             expires_at: Timestamp::NEVER,

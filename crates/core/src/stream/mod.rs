@@ -37,7 +37,7 @@ use crate::cluster::wall_time::WallOffset;
 use crate::effect::DeadLetter;
 use crate::history::DeathRecords;
 use crate::ids::{MessageId, QueueId, Timestamp};
-use crate::legacy::OldRule;
+use crate::legacy::{OldRule, Rules};
 use crate::machine::state_machine::StateMachine;
 use crate::message::annotations::{Annotations, annotation_bytes};
 use crate::message::contents::ContentRef;
@@ -125,13 +125,13 @@ impl Letter {
     }
 
     /// Makes a replayed message the dead letter that its original was.
-    pub(crate) fn give_to(&self, record: &mut Record, offset: WallOffset) {
+    pub(crate) fn give_to(&self, record: &mut Record, offset: WallOffset, rules: Rules) {
         let Self {
             dead_letter,
             history,
             annotations,
         } = self.clone().with_times(|at| offset.to_cluster(at));
-        record.set_annotations(annotations);
+        record.set_annotations(annotations.into(), rules);
         let extra = record.extra_mut();
         (extra.dead_letter, extra.history) = (Some(Box::new(dead_letter)), history.map(Box::new));
     }

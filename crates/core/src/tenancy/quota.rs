@@ -150,7 +150,9 @@ impl StateMachine {
 
     /// One more queue is allowed.
     pub(crate) fn check_queue_quotas(&self, name: &QueueName, settings: &Settings) -> Result<(), Rejection> {
-        for owner in QuotaOwner::of_queue(name, settings) {
+        for owner in
+            QuotaOwner::of_queue(name, settings).filter(|_| !super::usage::is_sole_name(name, settings))
+        {
             if let Some(max) = self.quotas().get(&owner).and_then(|quota| quota.queues)
                 && self.usage.queues.of(&owner).cast_unsigned() >= max
             {

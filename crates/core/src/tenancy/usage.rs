@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::ids::{QueueId, UserName};
+use crate::command::{SOLE_NAME, Settings};
+use crate::ids::{QueueId, QueueName, UserName};
 use crate::machine::state_machine::StateMachine;
 use crate::queue::Head;
 use crate::quota::QuotaOwner;
@@ -45,10 +46,14 @@ impl Sums {
 }
 
 impl Head {
-    /// A delay queue does not count as a queue, because no client has declared it.
+    /// A delay queue and a sole name do not count as queues, because no client has declared them.
     fn quota_weight(&self) -> i64 {
-        i64::from(!self.settings.is_delay_queue())
+        i64::from(!self.settings.is_delay_queue() && !is_sole_name(&self.name, &self.settings))
     }
+}
+
+pub(super) fn is_sole_name(name: &QueueName, settings: &Settings) -> bool {
+    settings.owner.is_some() && name.as_str().starts_with(SOLE_NAME)
 }
 
 fn add(sums: &mut BTreeMap<String, i64>, name: &str, change: i64) {

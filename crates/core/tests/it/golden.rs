@@ -1078,6 +1078,7 @@ impl Script {
             "publish" => {
                 let target = target(&mut args)?;
                 let message = NewMessage {
+                    is_lowest: false,
                     delay: span(&mut args, "delay")?.unwrap_or_default(),
                     deliver_at: moment(&mut args, "at")?.unwrap_or_default(),
                     ttl: span(&mut args, "ttl")?.unwrap_or_default(),

@@ -8,19 +8,22 @@ use quorate_node::connection::Connection as Handle;
 use quorate_node::memory::{Charge, Decoding, Use};
 use quorate_node::socket::{CLOSE_WITHIN, Progress};
 use quorate_node::types::Millis;
-use quorate_node::wait;
+use quorate_node::{panics, wait};
+use quorate_rabbitmq::amqp1::Disposition;
 use tokio::task::JoinSet;
 
-use super::error::{self, ILLEGAL_STATE, violation};
+use super::error::{self, DECODE_ERROR, ILLEGAL_STATE, violation};
 use super::frame::{self, Frame, Layer, VALUES_MAX};
 use super::handshake::Opened;
-use super::link::{Finish, Link, LinkId};
+use super::link::{Finish, Link, LinkId, Release};
 use super::publish::Received;
 use super::session::Session;
+use super::sole;
 use crate::connection::{IN_FLIGHT_MAX, end_session};
 use crate::error::{Fault, Result};
 use crate::publish::{InFlight, wait_for_answer};
 use crate::settlements::Settlements;
+use crate::timeout::Timer;
 use crate::wire::{PROBE_BLOCKED_EVERY, Wire};
 
 /// While this many attaches, detaches and management requests wait for the cluster, the socket is not read.
@@ -39,11 +42,18 @@ pub(super) struct Connection {
     pub(super) channel_max: u16,
     /// See [`Config`](crate::Config).
     pub(super) consumer_timeout: Millis,
+    pub(super) timeout_timer: Timer,
+    /// See [`may_hold_more`](crate::stream::may_hold_more).
+    pub(super) room_timer: Timer,
     /// The sessions, by the node's channel. A client may use its own channel again before the node has answered the end of its session.
     pub(super) sessions: BTreeMap<u16, Session>,
     /// The node's channel by the client's.
     pub(super) channels: BTreeMap<u16, u16>,
     pub(super) links: BTreeMap<LinkId, Link>,
+    /// Those that the client has detached, and that have not ended yet.
+    pub(super) detached: BTreeSet<LinkId>,
+    /// Of the links that have begun to end in this turn.
+    pub(super) releases: Vec<Release>,
     pub(super) last_link: LinkId,
     /// The links whose credit or messages have changed since they were last served.
     pub(super) changed: BTreeSet<LinkId>,
@@ -67,18 +77,26 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(mut wire: Wire, opened: Opened, consumer_timeout: Millis) -> Self {
         wire.follow(Some(opened.handle.availability()));
+        let (handle, mut tasks) = (Arc::new(opened.handle), JoinSet::new());
+        if let Some(name) = opened.sole_name {
+            tasks.spawn(panics::inherit(sole::close_when_replaced(handle.clone(), name)));
+        }
         Self {
             wire,
-            handle: Arc::new(opened.handle),
+            handle,
+            timeout_timer: Timer::default(),
+            room_timer: Timer::default(),
             frame_max: opened.frame_max,
             channel_max: opened.channel_max,
             consumer_timeout,
             sessions: BTreeMap::new(),
             channels: BTreeMap::new(),
             links: BTreeMap::new(),
+            detached: BTreeSet::new(),
+            releases: Vec::new(),
             last_link: LinkId::FIRST,
             changed: BTreeSet::new(),
-            tasks: JoinSet::new(),
+            tasks,
             operations: 0,
             blocked: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -107,7 +125,7 @@ impl Connection {
             ..
         } = self;
         drop((links, sessions));
-        end_session(&mut wire, handle, &fault).await;
+        let fault = end_session(&mut wire, handle, fault).await;
         close(wire, fault).await;
     }
 
@@ -167,6 +185,7 @@ impl Connection {
             }
             self.settlements.flush_if_due(&self.handle);
             self.serve_links()?;
+            self.release_links();
             self.update_windows();
             self.wire.socket.retained = self.partial_bytes;
             waiting.set(self.waiting_bytes);
@@ -178,6 +197,11 @@ impl Connection {
                 () = wait_for_answer(&mut self.in_flight, are_links_apart), if has_in_flight => {}
                 Some(joined) = self.tasks.join_next() => self.finish_task(joined)?,
                 () = self.settlements.wait() => {}
+                () = self.timeout_timer.wait() => self.stop_timed_out_consumers(),
+                () = self.room_timer.wait() => {
+                    self.room_timer = Timer::default();
+                    self.changed.extend(self.links.keys());
+                }
                 () = self.handle.wait_for_event(can_deliver) => {}
                 // The end of a client's input may wait behind what it has sent. Its machine answers a frame with a reset instead.
                 () = tokio::time::sleep(PROBE_BLOCKED_EVERY), if !may_read && !self.blocked.is_empty() => {
@@ -201,21 +225,24 @@ impl Connection {
     }
 
     async fn on_frame(&mut self, frame: Frame) -> Result<()> {
-        let decoded = self.reserve(frame.decoding()?).await?;
-        let (performative, payload) = frame.decode(VALUES_MAX)?;
         let session = (self.channels.get(&frame.channel).copied()).ok_or_else(|| {
             violation(
                 ILLEGAL_STATE,
                 format_args!("channel {} has no session; send begin first", frame.channel),
             )
         });
+        if let Some(disposition) = Disposition::parse(frame.item()?)? {
+            return self.on_disposition(session?, disposition);
+        }
+        let decoded = self.reserve(frame.decoding()?).await?;
+        let (performative, payload) = frame.decode(VALUES_MAX)?;
         match performative {
             Performative::Transfer(transfer) => {
                 drop(decoded);
                 self.on_transfer(session?, &transfer, payload).await
             }
-            Performative::Disposition(disposition) => {
-                self.on_disposition(session?, disposition, frame.item()?)
+            Performative::Disposition(_) => {
+                Err(violation(DECODE_ERROR, "a disposition has a wrong descriptor"))
             }
             Performative::Flow(flow) => self.on_flow(session?, &flow),
             Performative::Attach(attach) => self.on_attach(session?, attach, decoded),

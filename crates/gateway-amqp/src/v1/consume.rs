@@ -7,23 +7,26 @@ use bytes::Buf as _;
 use fe2o3_amqp_types::definitions::Handle as LinkHandle;
 use fe2o3_amqp_types::performatives::Transfer;
 use quorate_node::activity::Count;
-use quorate_node::broker::Unsettled;
 use quorate_node::connection::ChannelConsumer;
 use quorate_node::content::Content;
 use quorate_node::session::Event;
-use quorate_node::types::{Leased, QueueId, QueueName, Settlement, Token};
+use quorate_node::types::{Leased, Millis, QueueName, Settlement, Token};
 use quorate_rabbitmq::amqp1::Encoded;
 use quorate_rabbitmq::table::short;
 
+use super::active::Activity;
 use super::asked::{Asked, CREDIT_AHEAD};
 use super::connection::Connection;
+use super::deferral::Claims;
 use super::error::{MESSAGE_SIZE_EXCEEDED, RESOURCE_DELETED, RESOURCE_LIMIT_EXCEEDED, refuse, violation};
 use super::frame::{self, Layer};
 use super::link::{Ending, LinkId, Role, Running};
 use super::stream::Reading;
 use crate::channel::UNACKED_MAX;
 use crate::error::Result;
-use crate::settlements::{AUTO_ACK_WITHIN, AutoAck};
+use crate::settlements::{AUTO_ACK_WITHIN, Acked, AutoAck};
+use crate::stream::Sent;
+use crate::timeout::Timeout;
 
 /// An upper bound of the bytes of a transfer's frame before its payload.
 const TRANSFER_BYTES_MAX: usize = 64;
@@ -43,6 +46,14 @@ pub(super) struct Consumer {
     stopping: Option<Running>,
     /// Set if its queue is a stream.
     pub(super) reading: Option<Reading>,
+    /// How long its leases last. None = until the connection ends.
+    pub(super) lease: Option<Millis>,
+    pub(super) timeout: Option<Box<Timeout>>,
+    /// The client was told of the timed-out deliveries before this number.
+    pub(super) announced_to: u64,
+    pub(super) claims: Claims,
+    /// Set if its queue has a single active consumer.
+    pub(super) activity: Option<Activity>,
 }
 
 enum Drain {
@@ -62,15 +73,14 @@ pub(super) struct Delivery {
     /// Its automatic ack may wait for another command.
     may_delay_ack: bool,
     /// Set once its first transfer is sent.
-    id: Option<u32>,
+    number: Option<u64>,
     sent_bytes: usize,
 }
 
 /// What a delivery stands for.
 pub(super) enum Held {
     Lease(Token),
-    /// A message of this stream. A named reader's stored offset stays before it until it is settled.
-    Offset(QueueId, Option<Unsettled>),
+    Offset(Sent),
     /// The reply to a management request.
     Reply,
 }
@@ -81,8 +91,14 @@ impl Consumer {
         is_settled: bool,
         message_bytes_max: Option<u64>,
         reading: Option<Reading>,
+        lease: Option<Millis>,
     ) -> Self {
         Self {
+            lease,
+            timeout: lease.map(|lease| Timeout::new(lease, queue.clone())),
+            announced_to: 0,
+            claims: Claims::default(),
+            activity: None,
             queue,
             is_settled,
             message_bytes_max,
@@ -98,6 +114,10 @@ impl Consumer {
     pub(super) fn is_of_stream(&self) -> bool {
         self.reading.is_some()
     }
+
+    fn is_timed_out(&self) -> bool {
+        self.timeout.as_ref().is_some_and(|timeout| timeout.is_stopped)
+    }
 }
 
 impl Delivery {
@@ -107,7 +127,7 @@ impl Delivery {
             message,
             held,
             may_delay_ack: false,
-            id: None,
+            number: None,
             sent_bytes: 0,
         }
     }
@@ -157,7 +177,10 @@ impl Connection {
             Role::Publisher(_) => return self.grant_credit(id),
             Role::Replies(_) => self.send_replies(id)?,
             Role::Consumer(consumer) if consumer.is_of_stream() => self.deliver_from_stream(id)?,
-            Role::Consumer(_) => self.ask_broker(id),
+            Role::Consumer(_) => {
+                self.ask_broker(id);
+                self.fetch_claimed(id);
+            }
         }
         self.answer_flow(id);
         Ok(())
@@ -171,7 +194,10 @@ impl Connection {
         else {
             return;
         };
-        if let Some(credit) = consumer.asked.ask(wanted) {
+        if let Some(credit) = consumer
+            .asked
+            .ask(if consumer.claims.are_open() { 0 } else { wanted })
+        {
             self.handle.set_link_credit(id.consumer(), credit);
         }
     }
@@ -180,6 +206,7 @@ impl Connection {
     pub(super) fn wanted(&self, id: LinkId) -> u32 {
         let link = &self.links[&id];
         let queued = match &link.role {
+            Role::Consumer(consumer) if consumer.is_timed_out() => return 0,
             Role::Consumer(consumer) => consumer.queued,
             _ => 0,
         };
@@ -193,6 +220,9 @@ impl Connection {
         if link.ending.is_some() {
             return;
         }
+        if !link.credit.is_draining && !link.credit.wants_flow {
+            return;
+        }
         let is_sent = !self.sessions[&link.session]
             .queued
             .iter()
@@ -200,6 +230,8 @@ impl Connection {
         let is_drained = match &mut link.role {
             Role::Consumer(consumer) if link.credit.is_draining && link.credit.left() > 0 => {
                 match consumer.drain {
+                    _ if consumer.is_timed_out() => true,
+                    _ if consumer.claims.are_open() => false,
                     Drain::None if consumer.stopping.is_none() => return self.start_drain(id),
                     Drain::None | Drain::Running { .. } => false,
                     Drain::Found => consumer.reading.as_ref().is_none_or(Reading::is_drained),
@@ -284,11 +316,29 @@ impl Connection {
     }
 
     fn deliver_lease(&mut self, id: LinkId, leased: &Leased, content: &Content) -> Result<()> {
-        let Some(consumer) = self.consumer(id).filter(|consumer| consumer.stopping.is_none()) else {
+        if let Some(consumer) = self.consumer(id) {
+            consumer.asked.use_one();
+            if !consumer.is_timed_out()
+                && consumer
+                    .timeout
+                    .as_ref()
+                    .is_some_and(|timeout| timeout.has_passed())
+            {
+                self.stop_timed_out_consumers();
+            }
+        }
+        self.note_delivery(id);
+        self.send_lease(id, leased, content)
+    }
+
+    pub(super) fn send_lease(&mut self, id: LinkId, leased: &Leased, content: &Content) -> Result<()> {
+        let consumer = self.consumer(id);
+        let Some(consumer) =
+            consumer.filter(|consumer| consumer.stopping.is_none() && !consumer.is_timed_out())
+        else {
             self.withdraw(Held::Lease(leased.token));
             return Ok(());
         };
-        consumer.asked.use_one();
         let is_settled = consumer.is_settled;
         let needs_details = leased.redelivered || leased.dead_letter.is_some();
         let details = needs_details
@@ -329,10 +379,10 @@ impl Connection {
     /// Sends a session's queued deliveries, one transfer at a time, while its window is open.
     pub(super) fn send_queued(&mut self, channel: u16) -> Result<()> {
         while let Some(mut delivery) = self.session(channel).pop_sendable() {
-            if delivery.id.is_none() && self.use_credit(&delivery) {
-                delivery.id = Some(self.session(channel).new_delivery_id());
+            if delivery.number.is_none() && self.use_credit(&delivery) {
+                delivery.number = Some(self.session(channel).new_delivery_number());
             }
-            if delivery.id.is_some() {
+            if delivery.number.is_some() {
                 self.session(channel).outgoing.use_one();
                 self.put_transfer(&mut delivery);
                 if delivery.sent_bytes < delivery.message.bytes() {
@@ -342,8 +392,8 @@ impl Connection {
             }
             self.queued_bytes -= delivery.message.bytes();
             self.changed.insert(delivery.link);
-            match delivery.id {
-                Some(delivery_id) => self.settle_or_hold(delivery_id, delivery)?,
+            match delivery.number {
+                Some(number) => self.settle_or_hold(number, delivery)?,
                 None => {
                     self.stop_link(delivery.link);
                     self.withdraw(delivery.held);
@@ -373,43 +423,60 @@ impl Connection {
         let payload = delivery.payload(self.frame_max - TRANSFER_BYTES_MAX);
         let sent_bytes = delivery.sent_bytes + payload.iter().map(|part| part.len()).sum::<usize>();
         let more = sent_bytes < delivery.message.bytes();
-        let transfer = transfer(link.handle, delivery.id, link.sends_settled(), more);
+        let transfer = transfer(
+            link.handle,
+            delivery.number.map(|number| number as u32),
+            link.sends_settled(),
+            more,
+        );
         let output = &mut self.wire.socket.output;
         frame::put(output, Layer::Amqp, link.session, &transfer, &payload);
         delivery.sent_bytes = sent_bytes;
     }
 
     /// Settles a delivery that was sent settled, and holds any other for the client's disposition.
-    fn settle_or_hold(&mut self, delivery_id: u32, delivery: Delivery) -> Result<()> {
-        let link = &self.links[&delivery.link];
-        let is_settled = link.sends_settled();
-        let session = self.session(link.session);
+    fn settle_or_hold(&mut self, number: u64, delivery: Delivery) -> Result<()> {
+        let link = self
+            .links
+            .get_mut(&delivery.link)
+            .expect("a link outlives its deliveries");
+        let session = self
+            .sessions
+            .get_mut(&link.session)
+            .expect("a session outlives its links");
         if session.unsettled.len() >= UNACKED_MAX {
             let problem = format!("a session has {UNACKED_MAX} unsettled deliveries; settle them");
             return Err(violation(RESOURCE_LIMIT_EXCEEDED, problem));
         }
-        match delivery.held {
-            held if !is_settled => {
-                session.unsettled.insert(delivery_id, (delivery.link, held));
+        let acked = match delivery.held {
+            held if !link.sends_settled() => {
+                if let Role::Consumer(consumer) = &mut link.role
+                    && let Some(timeout) = &mut consumer.timeout
+                {
+                    timeout.start(number, &mut self.timeout_timer);
+                }
+                link.unsettled.insert(number);
+                session.unsettled.insert(number, (delivery.link, held));
                 session.status.set_unacked(session.unsettled.len());
+                None
             }
-            Held::Lease(token) => {
-                let ack = AutoAck {
-                    channel: delivery.link.0,
-                    token,
-                    delay: delivery.may_delay_ack.then_some(AUTO_ACK_WITHIN),
-                };
-                self.settlements.auto_acks.push(&self.wire.socket, ack);
-            }
-            Held::Offset(_, Some(named)) => named.settle(true),
-            Held::Offset(_, None) | Held::Reply => {}
+            Held::Lease(token) => Some(Acked::Lease(token)),
+            Held::Offset(sent) => sent.named.map(Acked::Offset),
+            Held::Reply => None,
+        };
+        if let Some(of) = acked {
+            let delay = delivery.may_delay_ack.then_some(AUTO_ACK_WITHIN);
+            let channel = delivery.link.0;
+            self.settlements
+                .auto_acks
+                .push(&self.wire.socket, AutoAck { channel, of, delay });
         }
         Ok(())
     }
 
     /// Releases all deliveries that the broker has granted to a link. With new credit they would overtake one that was released for the
     /// lack of it.
-    fn stop_link(&mut self, id: LinkId) {
+    pub(super) fn stop_link(&mut self, id: LinkId) {
         self.end_drain(id);
         let stopping = self.start(self.handle.stop_link(id.consumer()), move |connection, ()| {
             if let Some(consumer) = connection.consumer(id) {

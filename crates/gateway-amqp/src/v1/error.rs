@@ -17,6 +17,7 @@ pub(super) const MESSAGE_SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded"
 pub(super) const NOT_IMPLEMENTED: &str = "amqp:not-implemented";
 pub(super) const RESOURCE_DELETED: &str = "amqp:resource-deleted";
 pub(crate) const RESOURCE_LIMIT_EXCEEDED: &str = "amqp:resource-limit-exceeded";
+pub(super) const RESOURCE_LOCKED: &str = "amqp:resource-locked";
 pub(super) const UNATTACHED_HANDLE: &str = "amqp:session:unattached-handle";
 
 /// With this description, a detach or a disposition fits the smallest frame that a client may ask for.
@@ -47,7 +48,7 @@ pub(super) fn encoded(refusal: &Refusal) -> Error {
         Code::ConnectionForced => "amqp:connection:forced",
         Code::AccessRefused => UNAUTHORIZED_ACCESS,
         Code::NotFound | Code::NoRoute => "amqp:not-found",
-        Code::ResourceLocked => "amqp:resource-locked",
+        Code::ResourceLocked => RESOURCE_LOCKED,
         Code::PreconditionFailed => "amqp:precondition-failed",
         Code::FrameError | Code::SyntaxError => DECODE_ERROR,
         Code::CommandInvalid | Code::ChannelError | Code::UnexpectedFrame => ILLEGAL_STATE,
@@ -59,7 +60,7 @@ pub(super) fn encoded(refusal: &Refusal) -> Error {
     Error::new(
         ErrorCondition::Custom(condition.into()),
         Some(text.to_owned()),
-        None,
+        refusal.info.as_deref().cloned(),
     )
 }
 

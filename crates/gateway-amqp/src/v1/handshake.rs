@@ -7,7 +7,7 @@ use fe2o3_amqp_types::definitions::Fields;
 use fe2o3_amqp_types::performatives::{ChannelMax, MaxFrameSize, Open};
 use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslInit, SaslMechanisms, SaslOutcome, SaslResponse};
 use quorate_node::access::{Credentials, LOGIN_BYTES_MAX, audit_oversized_login};
-use quorate_node::connection::{Connection as Handle, Handshake};
+use quorate_node::connection::{Connection as Handle, Handshake, SoleName};
 use quorate_node::types::Secret;
 use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::amqp1::{text, to_table};
@@ -19,6 +19,7 @@ use serde_amqp::primitives::{Array, Symbol};
 
 use super::error::{INVALID_FIELD, UNAUTHORIZED_ACCESS, violation};
 use super::frame::{self, Layer};
+use super::sole;
 use crate::error::{Fault, Result};
 use crate::handshake::{authenticate, connect, plain};
 use crate::sasl::{Mechanism, Sasl};
@@ -55,6 +56,8 @@ pub(super) struct Opened {
     /// The largest frame that is sent.
     pub(super) frame_max: usize,
     pub(super) channel_max: u16,
+    /// Set if it is the [sole](sole) connection of its container.
+    pub(super) sole_name: Option<SoleName>,
 }
 
 /// Returns the handle of the user, and the mechanism.
@@ -158,6 +161,7 @@ pub(super) async fn open(
         ("quorate_version", env!("CARGO_PKG_VERSION")),
     ];
     let mut properties = Fields::from_iter(properties.map(|(name, value)| (name.into(), value.into())));
+    properties.insert(sole::WEAK_DETECTION.0.into(), sole::WEAK_DETECTION.1);
     if opened.is_err() {
         properties.insert("amqp:connection-establishment-failed".into(), Value::Bool(true));
     }
@@ -169,7 +173,11 @@ pub(super) async fn open(
         idle_time_out: (heartbeat_seconds > 0).then_some(heartbeat.as_millis() as u32 / 2),
         outgoing_locales: None,
         incoming_locales: None,
-        offered_capabilities: Some(symbols(["LINK_PAIR_V1_0", "ANONYMOUS-RELAY"])),
+        offered_capabilities: Some(symbols(
+            ["LINK_PAIR_V1_0", "ANONYMOUS-RELAY", "DELAYED_DELIVERY"]
+                .into_iter()
+                .chain(sole::capability(broker)),
+        )),
         desired_capabilities: None,
         properties: Some(properties),
     };
@@ -195,6 +203,7 @@ async fn accept(wire: &mut Wire, broker: &Broker, mechanism: String, heartbeat: 
         open.max_frame_size.0.min(FRAME_MAX),
         open.channel_max.0.min(CHANNEL_MAX),
     );
+    let sole_policy = sole::Policy::of(&open, broker);
     let properties = open.properties.unwrap_or_default().into_iter();
     let properties = Vec::from_iter(properties.map(|(name, value)| (Value::Symbol(name), value)));
     let named = properties
@@ -218,12 +227,17 @@ async fn accept(wire: &mut Wire, broker: &Broker, mechanism: String, heartbeat: 
         .as_deref()
         .and_then(|name| name.strip_prefix("vhost:"));
     let handle = connect(wire, broker, vhost.unwrap_or_default(), Some(name), handshake).await?;
+    let sole_name = match sole_policy {
+        Some(policy) => Some(wire.during(policy.enforce(&handle, &open.container_id)).await??),
+        None => None,
+    };
     wire.frame_max = FRAME_MAX as usize;
     start_heartbeats(wire, heartbeat, idle_timeout);
     Ok(Opened {
         handle,
         frame_max: frame_max as usize,
         channel_max,
+        sole_name,
     })
 }
 

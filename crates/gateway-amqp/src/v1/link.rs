@@ -3,6 +3,7 @@
 //! A link that ends first waits for its operations and for the answers to its publishes. Then it gives up its consumer, its deliveries and its
 //! temporary queue, and only then is its detach sent. It is removed when the client has detached it too.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use fe2o3_amqp_types::definitions::{self, Handle as LinkHandle, ReceiverSettleMode, SenderSettleMode};
@@ -18,9 +19,11 @@ use quorate_rabbitmq::table::digest;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinError};
 
+use super::active::Activity;
 use super::connection::Connection;
 use super::consume::Consumer;
 use super::credit::LinkCredit;
+use super::deferral::Claims;
 use super::error::{self, HANDLE_IN_USE, RESOURCE_LIMIT_EXCEEDED, violation};
 use super::frame;
 use super::handshake::CHANNEL_MAX;
@@ -53,6 +56,10 @@ pub(super) struct Link {
     is_sender: bool,
     pub(super) role: Role,
     pub(super) credit: LinkCredit,
+    /// The numbers of its unsettled deliveries.
+    pub(super) unsettled: BTreeSet<u64>,
+    /// Those that came before the answer to its attach.
+    pub(super) early_claims: Claims,
     /// Its operations, and its messages that are not answered.
     pub(super) waits: usize,
     /// The queue that ends with it.
@@ -60,7 +67,6 @@ pub(super) struct Link {
     /// The first reason for its end.
     pub(super) ending: Option<Ending>,
     is_detach_sent: bool,
-    is_detached_by_client: bool,
     /// A digest of its name, which may be long.
     name: String,
     /// Tells a later link of the same name, by being dropped, that this link has ended.
@@ -94,6 +100,18 @@ impl LinkId {
     }
 }
 
+/// What an ending link has to give up.
+pub(super) struct Release {
+    id: LinkId,
+    is_consumer: bool,
+    temporary: Option<QueueName>,
+}
+
+/// The link is gone for its client, so this ends the connection, which releases the same.
+fn not_released(_: Fault) -> Fault {
+    Code::InternalError.because("could not release the queue of a detached link")
+}
+
 impl Link {
     /// Whether it ends by a detach, and not with its session or its connection.
     pub(super) fn is_detached(&self) -> bool {
@@ -118,6 +136,11 @@ impl Connection {
         let id = self.add_link(channel, &attach)?;
         let mut answer = answer_to(&attach, self.links[&id].handle);
         let (consumer_timeout, predecessors) = (self.consumer_timeout, self.predecessors(id));
+        // A client may send its first request without waiting for the answer.
+        if predecessors.is_empty() && management::is_meant(&attach) {
+            let opened = management::attach(&attach, &mut answer);
+            return self.finish_attach(id, answer, opened);
+        }
         let open = async move |handle| {
             for mut predecessor in predecessors {
                 // Discarded: it only ends.
@@ -136,12 +159,13 @@ impl Connection {
         Ok(())
     }
 
-    /// The ends of the links with this link's name that the client has detached. A client would take the answer to its new attach for a
+    /// The ends of the links with this link's name or handle that the client has detached. A client would take the answer to its new attach for a
     /// frame of an old link whose detach it has not got.
     fn predecessors(&self, id: LinkId) -> Vec<watch::Receiver<()>> {
         let new = &self.links[&id];
-        let same = (self.links.values()).filter(|old| {
-            old.is_detached_by_client && old.is_sender == new.is_sender && old.name == new.name
+        let same = (self.detached.iter().map(|id| &self.links[id])).filter(|old| {
+            old.is_sender == new.is_sender && old.name == new.name
+                || (old.session, old.handle) == (new.session, new.handle)
         });
         same.map(|old| old.end.subscribe()).collect()
     }
@@ -169,7 +193,11 @@ impl Connection {
         let id = numbers
             .find(|id| !self.links.contains_key(id))
             .expect("there are more numbers than links");
-        let (session, remote_handle) = (self.session(channel), attach.handle.0);
+        let session = self
+            .sessions
+            .get_mut(&channel)
+            .expect("a client's channel leads to a session");
+        let remote_handle = attach.handle.0;
         if session.attached.contains_key(&remote_handle) {
             return Err(violation(
                 HANDLE_IN_USE,
@@ -179,7 +207,12 @@ impl Connection {
         let mut handles = [remote_handle].into_iter().chain(0..=session.handle_max);
         let handle =
             handles.find(|handle| *handle <= session.handle_max && !session.links.contains_key(handle));
-        let handle = handle.ok_or_else(too_many)?;
+        // The client has a handle again as soon as it has sent a detach. The link then waits for the node's.
+        let mut ending = session
+            .links
+            .iter()
+            .filter(|(_, old)| self.detached.contains(old));
+        let handle = handle.or_else(|| Some(*ending.next()?.0)).ok_or_else(too_many)?;
         session.attached.insert(remote_handle, id);
         session.links.insert(handle, id);
         let is_sender = attach.role == definitions::Role::Receiver;
@@ -189,11 +222,12 @@ impl Connection {
             is_sender,
             role: Role::None,
             credit: LinkCredit::new(attach.initial_delivery_count.filter(|_| !is_sender).unwrap_or(0)),
+            unsettled: BTreeSet::new(),
+            early_claims: Claims::default(),
             waits: 0,
             temporary: None,
             ending: None,
             is_detach_sent: false,
-            is_detached_by_client: false,
             name: digest(attach.name.as_bytes()),
             end: watch::Sender::new(()),
             _counted,
@@ -209,6 +243,11 @@ impl Connection {
         let link = self.link(id);
         let channel = link.session;
         let result = opened.map(|terminus| (link.role, link.temporary) = (terminus.role, terminus.temporary));
+        if let Role::Consumer(consumer) = &mut link.role
+            && !consumer.is_of_stream()
+        {
+            consumer.claims = std::mem::take(&mut link.early_claims);
+        }
         match (&result, link.is_sender) {
             (Ok(()), _) => {}
             (Err(_), true) => answer.source = None,
@@ -216,6 +255,7 @@ impl Connection {
         }
         frame::send(&mut self.wire, channel, &answer);
         self.list_consumer(id, &answer.name);
+        self.follow_activity(id);
         self.changed.insert(id);
         result.or_else(|fault| self.fail_link(id, fault))
     }
@@ -233,7 +273,7 @@ impl Connection {
         Ok(())
     }
 
-    pub(super) fn on_link_flow(&mut self, id: LinkId, flow: &Flow) {
+    pub(super) fn on_link_flow(&mut self, id: LinkId, flow: &Flow) -> Result<()> {
         let link = self.link(id);
         link.credit.wants_flow |= flow.echo;
         if link.is_sender {
@@ -244,6 +284,7 @@ impl Connection {
             self.end_drain(id);
         }
         self.changed.insert(id);
+        self.add_claims(id, flow)
     }
 
     /// Sends the state of a link.
@@ -256,11 +297,16 @@ impl Connection {
             ..
         } = *link;
         link.credit.note_announced();
+        let properties = self
+            .consumer(id)
+            .and_then(|consumer| consumer.activity.as_ref())
+            .map(Activity::properties);
         let flow = Flow {
             handle: Some(LinkHandle(handle)),
             delivery_count: Some(credit.delivery_count()),
             link_credit: Some(credit.left()),
             drain: credit.is_draining,
+            properties,
             ..self.session(session).flow()
         };
         frame::send(&mut self.wire, session, &flow);
@@ -333,9 +379,9 @@ impl Connection {
     }
 
     pub(super) fn end_link(&mut self, id: LinkId, ending: Ending) {
-        let link = self.link(id);
-        link.is_detached_by_client |= !matches!(ending, Ending::Refused(_));
-        link.ending.get_or_insert(ending);
+        self.detached
+            .extend((!matches!(ending, Ending::Refused(_))).then_some(id));
+        self.link(id).ending.get_or_insert(ending);
         self.withdraw_deliveries(id);
         self.continue_ending(id);
     }
@@ -361,7 +407,12 @@ impl Connection {
         }
         let is_consumer = matches!(role, Role::Consumer(_));
         if is_consumer || temporary.is_some() {
-            return self.release_link(id, is_consumer, temporary);
+            link.waits += 1;
+            return self.releases.push(Release {
+                id,
+                is_consumer,
+                temporary,
+            });
         }
         let session = self
             .sessions
@@ -383,8 +434,10 @@ impl Connection {
                 },
             );
         }
-        if link.is_detached_by_client {
-            session.links.remove(&handle);
+        if self.detached.remove(&id) {
+            if session.links.get(&handle) == Some(&id) {
+                session.links.remove(&handle);
+            }
             self.links.remove(&id);
             self.changed.remove(&id);
             self.handle.close_channel(id.0);
@@ -392,41 +445,47 @@ impl Connection {
         }
     }
 
-    /// Cancels a link's consumer, requeues what it holds, and deletes its temporary queue. The link is gone for its client, so a failure
-    /// ends the connection, which does the same.
-    fn release_link(&mut self, id: LinkId, is_consumer: bool, temporary: Option<QueueName>) {
-        let fatal = |_| Code::InternalError.because("could not release the queue of a detached link");
-        let consumers = Vec::from_iter(is_consumer.then(|| id.consumer()));
+    /// Cancels the consumers of the links that have begun to end. One cancel serves all, because each looks at every lease of the
+    /// connection.
+    pub(super) fn release_links(&mut self) {
+        let releases = std::mem::take(&mut self.releases);
+        let Some(first) = releases.first().map(|release| release.id) else {
+            return;
+        };
+        let consumers = releases.iter().filter(|release| release.is_consumer);
+        let consumers = Vec::from_iter(consumers.map(|release| release.id.consumer()));
         let cancel = async move |handle: Arc<Handle>| handle.cancel(&consumers).await.map_err(Fault::from);
-        self.wait_for(id, cancel, move |connection, unpassed| {
-            let unpassed = unpassed
-                .map_err(fatal)?
-                .into_iter()
-                .map(|(_, leased)| Settlement::release(leased.token));
-            connection.settlements.ready.extend(unpassed);
-            let channel = connection.link(id).session;
-            let session = connection.session(channel);
-            session
-                .status
-                .update(|setup| setup.consumers.remove(&id.consumer()));
-            let how = if connection.link(id).is_detached() {
-                Requeue::Detach
-            } else {
-                Requeue::Close
-            };
-            connection.requeue_unsettled(id, how);
+        self.wait_for(first, cancel, move |connection, unpassed| {
+            let unpassed = unpassed.map_err(not_released)?.into_iter();
+            (connection.settlements.ready)
+                .extend(unpassed.map(|(_, leased)| Settlement::release(leased.token)));
             let has_released = !connection.settlements.ready.is_empty();
-            let finish = async move |handle: Arc<Handle>| match temporary {
-                Some(queue) => Scope::new(handle)
-                    .delete_queue(queue, false, false)
-                    .await
-                    .map(drop),
-                None if has_released => Ok(handle.catch_up().await?),
-                None => Ok(()),
-            };
-            connection.wait_for(id, finish, move |_, finished| finished.map_err(fatal));
+            (releases.into_iter()).for_each(|release| connection.finish_release(release, has_released));
             Ok(())
         });
+    }
+
+    /// Requeues what a link holds, and deletes its temporary queue.
+    fn finish_release(&mut self, Release { id, temporary, .. }: Release, has_released: bool) {
+        let channel = self.link(id).session;
+        (self.session(channel).status).update(|setup| setup.consumers.remove(&id.consumer()));
+        let how = if self.link(id).is_detached() {
+            Requeue::Detach
+        } else {
+            Requeue::Close
+        };
+        self.requeue_unsettled(id, how);
+        let has_released = has_released || !self.settlements.ready.is_empty();
+        let finish = async move |handle: Arc<Handle>| match temporary {
+            Some(queue) => Scope::new(handle)
+                .delete_queue(queue, false, false)
+                .await
+                .map(drop),
+            None if has_released => Ok(handle.catch_up().await?),
+            None => Ok(()),
+        };
+        self.wait_for(id, finish, |_, finished| finished.map_err(not_released));
+        self.end_wait(id);
     }
 
     pub(super) fn link(&mut self, id: LinkId) -> &mut Link {

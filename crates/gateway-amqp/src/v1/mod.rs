@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `frame` | frames to performatives and back |
 //! | `handshake` | from the protocol header to `open` |
+//! | `sole` | one connection for a container |
 //! | `connection` | the loop, and the close |
 //! | `session` | sessions and their flows |
 //! | `window` | the counters of a session's windows |
@@ -17,16 +18,20 @@
 //! | `publish` | the transfers of publishers, and their outcomes |
 //! | `consume` | drains and deliveries |
 //! | `asked` | the credit that a consumer has set in the broker |
-//! | `outcome` | the dispositions of consumers |
+//! | `outcome` | the dispositions of consumers, and their timeouts |
+//! | `deferral` | fetches deferred messages by their tokens |
+//! | `active` | tells a consumer whether it is the single active one |
 //! | `stream` | the consumers of streams, and their filters |
 //! | `management` | the link pairs at `/management` |
 //! | `resources` | the requests on those |
 //! | `error` | error conditions |
 
+mod active;
 mod asked;
 mod connection;
 mod consume;
 mod credit;
+mod deferral;
 mod error;
 mod frame;
 mod handshake;
@@ -36,6 +41,7 @@ mod outcome;
 mod publish;
 mod resources;
 mod session;
+mod sole;
 mod stream;
 mod terminus;
 mod window;

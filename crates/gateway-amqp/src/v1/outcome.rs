@@ -1,128 +1,87 @@
-//! The dispositions of consumers, and the deliveries that they leave unsettled.
+//! The dispositions of consumers, the deliveries that they leave unsettled, and the timeouts of those.
 
 use std::collections::BTreeSet;
 
-use fe2o3_amqp_types::definitions::{self, Error};
-use fe2o3_amqp_types::messaging::{DeliveryState, Modified};
-use fe2o3_amqp_types::performatives::Disposition;
-use quorate_node::activity::Count;
-use quorate_node::connection::{Availability, Connection as Handle};
+use fe2o3_amqp_types::definitions;
+use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Modified, Rejected, Released};
+use quorate_node::Reason;
+use quorate_node::connection::Availability;
 use quorate_node::types::{
-    Annotations, Millis, SPAN_MAX, Settlement, Timestamp, Token, Verdict, annotation_bytes, check_annotations,
+    ANNOTATIONS_BYTES_MIN, DEFERRAL_TOKEN, Millis, SPAN_MAX, Settlement, Token, Verdict,
 };
-use quorate_node::{BrokerError, Reason};
-use quorate_rabbitmq::amqp1::{DELIVERY_TIME, Item, delivery_time, text};
+use quorate_rabbitmq::amqp1::{Details, Disposition, Outcome};
 use quorate_rabbitmq::requeue::Requeue;
-use serde_amqp::primitives::Symbol;
 
 use super::connection::Connection;
 use super::consume::Held;
-use super::error::{self, INVALID_FIELD, NOT_IMPLEMENTED, RESOURCE_LIMIT_EXCEEDED, refuse};
-use super::link::{Ending, LinkId};
+use super::error::{INVALID_FIELD, NOT_IMPLEMENTED, refuse, violation};
+use super::link::{LinkId, Role};
 use crate::error::Result;
-use crate::settlements::{Decision, counted_requeues, settlement};
+use crate::settlements::{Decision, counted_requeues, verdict};
+use crate::timeout::Timer;
 
 /// Each message of a disposition's range gets a copy of its annotations. These are the most bytes of all copies.
-const ANNOTATED_BYTES_MAX: usize = 256 * 1024;
-
-/// What a client says of a range of deliveries.
-struct Outcome {
-    decision: Decision,
-    /// The error of a rejection.
-    reason: String,
-    annotations: Annotations,
-    /// The wall time of the next delivery.
-    deliver_at: Option<Timestamp>,
-}
+const ANNOTATED_BYTES_MAX: usize = 1 << 20;
 
 impl Connection {
-    /// `encoded` is the disposition as it was on the wire.
-    pub(super) fn on_disposition(
-        &mut self,
-        channel: u16,
-        disposition: Disposition,
-        encoded: Item<'_>,
-    ) -> Result<()> {
+    pub(super) fn on_disposition(&mut self, channel: u16, disposition: Disposition) -> Result<()> {
         let Disposition {
-            role,
+            is_of_receiver,
             first,
             last,
-            settled,
-            state,
-            ..
+            is_settled,
+            outcome,
+            mut details,
         } = disposition;
-        // The node settles each publish itself, and only a terminal state is an outcome.
-        if role == definitions::Role::Sender
-            || !settled && matches!(state, None | Some(DeliveryState::Received(_)))
-        {
+        // The node settles each publish itself. A delivery that is settled without an outcome is released.
+        let outcome = outcome.or(is_settled.then_some(Outcome::Released));
+        let Some(outcome) = outcome.filter(|_| is_of_receiver) else {
             return Ok(());
-        }
-        let last = last.unwrap_or(first);
-        let session = self
-            .sessions
-            .get_mut(&channel)
-            .expect("a client's channel leads to a session");
-        let ranges = if first <= last {
-            [Some(first..=last), None]
-        } else {
-            [Some(first..=u32::MAX), Some(0..=last)]
         };
-        let deliveries =
-            || (ranges.clone().into_iter().flatten()).flat_map(|range| session.unsettled.range(range));
-        let outcome = Outcome::of(state.as_ref(), encoded).and_then(|outcome| {
-            if !outcome.annotations.is_empty() {
-                check_room(
-                    &self.handle,
-                    deliveries().count() * annotation_bytes(&outcome.annotations),
-                )?;
-            }
-            Ok(outcome)
-        });
-        let outcome = match outcome {
-            Ok(outcome) => outcome,
+        let session = self.session(channel);
+        let Some(numbers) = session.numbers(first, last) else {
+            let problem =
+                format!("the last delivery id of a disposition, {last}, precedes its first, {first}");
+            return Err(violation(INVALID_FIELD, problem));
+        };
+        let Some((decision, state)) = meaning(outcome) else {
             // The end of their links requeues the deliveries.
-            Err(fault) => {
-                let links = BTreeSet::from_iter(deliveries().map(|(_, (link, _))| *link));
-                let refusal = error::of_link(fault)?;
-                for link in links {
-                    self.end_link(link, Ending::Refused(Box::new(refusal.clone())));
-                }
-                return Ok(());
-            }
+            let links = BTreeSet::from_iter(session.unsettled.range(numbers).map(|(_, (link, _))| *link));
+            let refusal = || refuse(NOT_IMPLEMENTED, "transactions are not supported over AMQP 1.0");
+            return links
+                .into_iter()
+                .try_for_each(|link| self.fail_link(link, refusal()));
         };
-        let mut taken = Vec::new();
-        for range in ranges.into_iter().flatten() {
-            taken.extend(
-                session
-                    .unsettled
-                    .extract_if(range, |_, _| true)
-                    .map(|(_, (_, held))| held),
-            );
-        }
+        let taken = Vec::from_iter(session.unsettled.extract_if(numbers, |_, _| true));
         session.status.set_unacked(session.unsettled.len());
-        if let Some(mut state) = state.filter(|_| !settled) {
-            // The client has these, and they would need encoding.
-            match &mut state {
-                DeliveryState::Modified(modified) => modified.message_annotations = None,
-                DeliveryState::Rejected(rejected) => rejected.error = None,
-                _ => {}
-            }
-            session.settle(&mut self.wire, definitions::Role::Sender, (first, last), state);
+        if !is_settled {
+            self.sessions[&channel].settle(&mut self.wire, definitions::Role::Sender, (first, last), state);
         }
-        taken.into_iter().for_each(|held| self.settle(held, &outcome));
+        if !details.annotations.is_empty() {
+            self.fit_annotations(&mut details, taken.len());
+        }
+        for (number, (link, held)) in taken {
+            self.note_settled(link, number);
+            if let Some((token, consumer)) = details.annotations.get(DEFERRAL_TOKEN).zip(self.consumer(link))
+            {
+                consumer.claims.end(token);
+                self.changed.insert(link);
+            }
+            self.settle(held, decision, &details);
+        }
         Ok(())
     }
 
     /// Requeues the deliveries that a link has not settled.
     pub(super) fn requeue_unsettled(&mut self, id: LinkId, how: Requeue) {
         let channel = self.link(id).session;
+        for number in std::mem::take(&mut self.link(id).unsettled) {
+            let (_, held) =
+                (self.session(channel).unsettled.remove(&number)).expect("its link has its number");
+            self.settle(held, Decision::Requeue(how), &Details::default());
+        }
         let session = self.session(channel);
-        let taken = Vec::from_iter(session.unsettled.extract_if(.., |_, (link, _)| *link == id));
         session.status.set_unacked(session.unsettled.len());
-        let outcome = Outcome::plain(Decision::Requeue(how));
-        taken
-            .into_iter()
-            .for_each(|(_, (_, held))| self.settle(held, &outcome));
     }
 
     /// The end of the broker's session uses no attempt, so this first requeues the deliveries for which a close does.
@@ -136,7 +95,7 @@ impl Connection {
             .filter(|(link, _)| !is_detached(link))
             .filter_map(|(_, held)| match held {
                 Held::Lease(token) => Some(*token),
-                Held::Offset(..) | Held::Reply => None,
+                Held::Offset(_) | Held::Reply => None,
             });
         let counted = counted_requeues(&self.handle, tokens);
         if !counted.is_empty() {
@@ -146,44 +105,75 @@ impl Connection {
         }
     }
 
-    fn settle(&mut self, held: Held, outcome: &Outcome) {
-        match held {
-            Held::Lease(token) => self.settle_lease(token, outcome),
-            Held::Offset(stream, named) => {
-                let is_acked = matches!(outcome.decision, Decision::Ack);
-                self.handle
-                    .counter()
-                    .add_to_queue(stream, Count::Acked, is_acked.into());
-                if let Some(named) = named {
-                    named.settle(!matches!(outcome.decision, Decision::Requeue(_)));
+    /// Stops the consumers that have timed out, and announces those deliveries as released. Sets the timer for the others.
+    pub(super) fn stop_timed_out_consumers(&mut self) {
+        self.timeout_timer = Timer::default();
+        let mut stopped = Vec::new();
+        for (id, link) in self.links.iter_mut().filter(|(_, link)| link.ending.is_none()) {
+            if let Role::Consumer(consumer) = &mut link.role
+                && let Some(timeout) = &mut consumer.timeout
+            {
+                stopped.extend(
+                    timeout
+                        .check(self.wire.address, &mut self.timeout_timer)
+                        .then_some(*id),
+                );
+                for number in timeout.passed_from(consumer.announced_to, &mut self.timeout_timer) {
+                    self.sessions[&link.session].announce_release(&mut self.wire, number as u32);
+                    consumer.announced_to = number + 1;
                 }
             }
+        }
+        stopped.into_iter().for_each(|id| self.stop_link(id));
+    }
+
+    /// A link that was held back by its unsettled deliveries goes on.
+    fn note_settled(&mut self, id: LinkId, number: u64) {
+        let link = self.links.get_mut(&id).expect("a link outlives its deliveries");
+        link.unsettled.remove(&number);
+        if let Role::Consumer(consumer) = &mut link.role {
+            let timeout = consumer.timeout.as_mut();
+            if timeout.is_some_and(|timeout| timeout.settle(number, &mut self.timeout_timer))
+                || consumer.is_of_stream()
+            {
+                self.changed.insert(id);
+            }
+        }
+    }
+
+    /// Annotations stay in the memory of every node. The state machine applies the quotas.
+    fn fit_annotations(&self, details: &mut Details, copies: usize) {
+        details.shorten(
+            ANNOTATED_BYTES_MAX / copies.max(1),
+            "at the limit for one disposition",
+        );
+        if let Availability::Blocked(why) = &*self.handle.availability().borrow()
+            && self.handle.blocked_error(why).reason() == Reason::ResourcesLow
+        {
+            details.shorten(ANNOTATIONS_BYTES_MIN, "during an alarm");
+        }
+    }
+
+    fn settle(&mut self, held: Held, decision: Decision, details: &Details) {
+        match held {
+            Held::Lease(token) => self.settle_lease(token, decision, details),
+            Held::Offset(sent) => sent.settle(&self.handle, decision),
             Held::Reply => {}
         }
     }
 
-    fn settle_lease(&mut self, token: Token, outcome: &Outcome) {
-        let delay = outcome
-            .deliver_at
-            .map(|at| Millis(at.0.saturating_sub(self.handle.broker().wall_time().0)));
-        let verdict = match (outcome.decision, delay.filter(|delay| *delay > Millis(0))) {
-            (Decision::Discard, _) => {
-                Verdict::rejection(self.handle.broker().machine_version(), outcome.reason.clone()).shortened()
-            }
-            (Decision::Requeue(_), Some(delay)) => Verdict::Nack {
-                delay: Some(delay.min(SPAN_MAX)),
-                reason: String::new(),
-            },
-            (decision, _) => settlement(&self.handle, token, decision).verdict,
-        };
+    fn settle_lease(&mut self, token: Token, decision: Decision, details: &Details) {
+        let delay = (details.deliver_at).map(|at| at.since(self.handle.broker().wall_time()).min(SPAN_MAX));
+        let delay = delay.filter(|delay| *delay > Millis(0));
+        let verdict = verdict(&self.handle, token, decision, delay).noting(&details.reason);
         let settlement = Settlement { token, verdict };
         self.handle.counter().acks([&settlement]);
         self.settlements.settle_at = None;
-        if outcome.annotations.is_empty() {
+        if details.annotations.is_empty() {
             return self.settlements.ready.push(settlement);
         }
         // Annotations are large, so each gets a command of its own.
-        let verdict = Verdict::Annotate(outcome.annotations.clone());
+        let verdict = Verdict::Annotate(details.annotations.clone());
         self.settlements
             .ready
             .extend([Settlement { token, verdict }, settlement]);
@@ -191,82 +181,34 @@ impl Connection {
     }
 }
 
-impl Outcome {
-    fn plain(decision: Decision) -> Self {
-        Self {
-            decision,
-            reason: String::new(),
-            annotations: Annotations::new(),
-            deliver_at: None,
+/// What an outcome decides, and the state that answers it. None if it is not supported.
+fn meaning(outcome: Outcome) -> Option<(Decision, DeliveryState)> {
+    Some(match outcome {
+        Outcome::Accepted => (Decision::Ack, DeliveryState::Accepted(Accepted {})),
+        Outcome::Rejected => (
+            Decision::Discard,
+            DeliveryState::Rejected(Rejected { error: None }),
+        ),
+        Outcome::Released => (
+            Decision::Requeue(Requeue::Release),
+            DeliveryState::Released(Released {}),
+        ),
+        Outcome::Modified {
+            has_failed,
+            is_undeliverable,
+        } => {
+            let decision = match (is_undeliverable, has_failed) {
+                (true, _) => Decision::Discard,
+                (false, true) => Decision::Requeue(Requeue::Reject),
+                (false, false) => Decision::Requeue(Requeue::Release),
+            };
+            let modified = Modified {
+                delivery_failed: Some(has_failed),
+                undeliverable_here: Some(is_undeliverable),
+                message_annotations: None,
+            };
+            (decision, DeliveryState::Modified(modified))
         }
-    }
-
-    /// A delivery that is settled without an outcome is released.
-    fn of(state: Option<&DeliveryState>, encoded: Item<'_>) -> Result<Self> {
-        Ok(match state {
-            Some(DeliveryState::Accepted(_)) => Self::plain(Decision::Ack),
-            Some(DeliveryState::Rejected(rejected)) => Self {
-                reason: rejected.error.as_ref().map_or_default(describe),
-                ..Self::plain(Decision::Discard)
-            },
-            Some(DeliveryState::Modified(modified)) => Self::of_modified(modified, encoded)?,
-            None | Some(DeliveryState::Released(_) | DeliveryState::Received(_)) => {
-                Self::plain(Decision::Requeue(Requeue::Release))
-            }
-            Some(DeliveryState::Declared(_) | DeliveryState::TransactionalState(_)) => {
-                return Err(refuse(
-                    NOT_IMPLEMENTED,
-                    "transactions are not supported over AMQP 1.0",
-                ));
-            }
-        })
-    }
-
-    fn of_modified(modified: &Modified, encoded: Item<'_>) -> Result<Self> {
-        let mut outcome = Self::plain(match (modified.undeliverable_here, modified.delivery_failed) {
-            (Some(true), _) => Decision::Discard,
-            (_, Some(true)) => Decision::Requeue(Requeue::Reject),
-            _ => Decision::Requeue(Requeue::Release),
-        });
-        let invalid = |problem: String| refuse(INVALID_FIELD, problem);
-        for (name, value) in encoded.modified_annotations()? {
-            let name = text(&name).filter(|name| name.starts_with("x-") && name.len() <= u8::MAX.into());
-            let name = name.ok_or_else(|| {
-                invalid("the name of an annotation begins with x-, and has at most 255 bytes".to_owned())
-            })?;
-            outcome.annotations.insert(name.to_owned(), value.into());
-        }
-        let at = (modified.message_annotations.as_ref())
-            .and_then(|annotations| annotations.get(&Symbol::from(DELIVERY_TIME)));
-        outcome.deliver_at = at.map(delivery_time).transpose().map_err(invalid)?;
-        check_annotations(&outcome.annotations)
-            .map_err(|rejection| invalid(BrokerError::from(rejection).to_string()))?;
-        Ok(outcome)
-    }
-}
-
-/// Annotations stay in the memory of every node, so they are refused like publishes while one is past a watermark.
-fn check_room(handle: &Handle, bytes: usize) -> Result<()> {
-    if bytes > ANNOTATED_BYTES_MAX {
-        let problem = format!(
-            "one disposition adds at most {ANNOTATED_BYTES_MAX} bytes of annotations to all its messages"
-        );
-        return Err(refuse(RESOURCE_LIMIT_EXCEEDED, problem));
-    }
-    match &*handle.availability().borrow() {
-        Availability::Blocked(why) if handle.blocked_error(why).reason() == Reason::ResourcesLow => {
-            Err(refuse(
-                RESOURCE_LIMIT_EXCEEDED,
-                format_args!("annotations are refused for now: {why}"),
-            ))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn describe(error: &Error) -> String {
-    // Discarded: every condition is a symbol.
-    let condition = serde_amqp::to_value(&error.condition).unwrap_or_default();
-    let parts = text(&condition).into_iter().chain(error.description.as_deref());
-    Vec::from_iter(parts).join(": ")
+        Outcome::Transactional => return None,
+    })
 }

@@ -15,6 +15,7 @@ use quorate_rabbitmq::amqp1::address::Address;
 use quorate_rabbitmq::amqp1::{Message, SECTIONS_BYTES_MAX, Sections};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::message::{self, Inbound};
+use serde_amqp::Value;
 
 use super::connection::Connection;
 use super::error::{
@@ -355,7 +356,20 @@ impl Connection {
             match answer {
                 _ if is_accepted => {}
                 Ok(Reply::Overflowed(_)) | Err(BrokerError::Rejected(Rejection::QueueFull { .. })) => {
-                    let full = error::of_link(refuse(RESOURCE_LIMIT_EXCEEDED, "a queue is full"))?;
+                    let queue = match (&answer, self.route(id)) {
+                        (Err(BrokerError::Rejected(Rejection::QueueFull { queue, .. })), _) => {
+                            Some(queue.as_str())
+                        }
+                        (_, Some(Route::Fixed(Address::Queue(queue)))) => Some(queue.as_str()),
+                        _ => None,
+                    };
+                    let reason = ("reason", Value::Symbol("maxlen".into()));
+                    let info = queue
+                        .map(|name| ("queue", name.into()))
+                        .into_iter()
+                        .chain([reason]);
+                    let full =
+                        error::of_link(refuse(RESOURCE_LIMIT_EXCEEDED, "a queue is full").with_info(info))?;
                     self.send_outcome(
                         id,
                         delivery_id,

@@ -1,10 +1,11 @@
 //! Sessions: their begin and end, their flows, and the deliveries that wait for their windows.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use fe2o3_amqp_types::definitions::{Handle as LinkHandle, Role};
-use fe2o3_amqp_types::messaging::DeliveryState;
+use fe2o3_amqp_types::messaging::{DeliveryState, Released};
 use fe2o3_amqp_types::performatives::{Begin, Disposition, End, Flow};
 use quorate_node::connection::ChannelStatus;
 
@@ -29,12 +30,12 @@ pub(super) struct Session {
     pub(super) handle_max: u32,
     pub(super) incoming: IncomingWindow,
     pub(super) outgoing: OutgoingWindow,
-    /// A serial number, which wraps.
-    next_delivery_id: u32,
+    /// The number of the next delivery. Its lower half is the delivery id, which wraps.
+    next_delivery: u64,
     /// Deliveries that wait for the client's window. The first may be partly sent.
     pub(super) queued: VecDeque<Delivery>,
-    /// The node's unsettled deliveries, by delivery id.
-    pub(super) unsettled: BTreeMap<u32, (LinkId, Held)>,
+    /// The node's unsettled deliveries, by number. Each link has the numbers of its own.
+    pub(super) unsettled: BTreeMap<u64, (LinkId, Held)>,
     /// The client has ended it, and the answer waits for the end of its links.
     pub(super) is_ending: bool,
     /// The session's state in listings.
@@ -72,22 +73,18 @@ impl Session {
     }
 
     /// Settles the deliveries from `first` to `last`. `role` is the node's.
-    pub(super) fn settle(
-        &self,
-        wire: &mut Wire,
-        role: Role,
-        (first, last): (u32, u32),
-        state: DeliveryState,
-    ) {
-        let disposition = Disposition {
-            role,
-            first,
-            last: (last != first).then_some(last),
-            settled: true,
-            state: Some(state),
-            batchable: false,
-        };
-        frame::send(wire, self.channel, &disposition);
+    pub(super) fn settle(&self, wire: &mut Wire, role: Role, ids: (u32, u32), state: DeliveryState) {
+        frame::send(wire, self.channel, &disposition(role, ids, state, true));
+    }
+
+    /// Tells the client that a delivery has timed out. The client still settles it.
+    pub(super) fn announce_release(&self, wire: &mut Wire, id: u32) {
+        let released = DeliveryState::Released(Released {});
+        frame::send(
+            wire,
+            self.channel,
+            &disposition(Role::Sender, (id, id), released, false),
+        );
     }
 
     /// Takes the first queued delivery, if the client's window has space for a transfer.
@@ -95,11 +92,23 @@ impl Session {
         self.queued.pop_front_if(|_| self.outgoing.left() > 0)
     }
 
-    pub(super) fn new_delivery_id(&mut self) -> u32 {
-        let id = self.next_delivery_id;
-        self.next_delivery_id = id.wrapping_add(1);
-        id
+    pub(super) fn new_delivery_number(&mut self) -> u64 {
+        self.next_delivery += 1;
+        self.next_delivery - 1
     }
+
+    /// The numbers of the deliveries with these ids. None if `last` precedes `first`.
+    pub(super) fn numbers(&self, first: u32, last: u32) -> Option<Range<u64>> {
+        numbers(self.next_delivery, first, last)
+    }
+}
+
+/// Delivery ids are serial numbers (RFC 1982), so each stands for the number that is nearest to `next`.
+fn numbers(next: u64, first: u32, last: u32) -> Option<Range<u64>> {
+    let further = last.wrapping_sub(first).cast_signed();
+    let start = i64::from(first.wrapping_sub(next as u32).cast_signed());
+    let end = start + i64::from(further) + 1;
+    (further >= 0).then(|| next.saturating_add_signed(start)..next.saturating_add_signed(end))
 }
 
 impl Connection {
@@ -135,7 +144,7 @@ impl Connection {
             handle_max: begin.handle_max.0.min(LINKS_MAX as u32 - 1),
             incoming: IncomingWindow::new(begin.next_outgoing_id),
             outgoing: OutgoingWindow::new(begin.incoming_window),
-            next_delivery_id: 0,
+            next_delivery: 0,
             queued: VecDeque::new(),
             unsettled: BTreeMap::new(),
             is_ending: false,
@@ -194,7 +203,8 @@ impl Connection {
         match &flow.handle {
             Some(handle) => {
                 let id = session.link(handle)?;
-                self.on_link_flow(id, flow);
+                self.on_link_flow(id, flow)
+                    .or_else(|fault| self.fail_link(id, fault))?;
             }
             None if flow.echo => frame::send(&mut self.wire, channel, &session.flow()),
             None => {}
@@ -221,4 +231,29 @@ impl Connection {
 /// Listings number channels from 1, as 0-9-1 does.
 fn listed_number(channel: u16) -> u16 {
     channel + 1
+}
+
+fn disposition(role: Role, (first, last): (u32, u32), state: DeliveryState, settled: bool) -> Disposition {
+    Disposition {
+        role,
+        first,
+        last: (last != first).then_some(last),
+        settled,
+        state: Some(state),
+        batchable: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_of_delivery_ids_may_wrap_but_not_go_backwards() {
+        assert_eq!(numbers(10, 4, 5), Some(4..6));
+        assert_eq!(numbers(10, 5, 4), None);
+        assert_eq!(numbers(10, u32::MAX, 1), Some(0..2));
+        let wrap = 1 << 32;
+        assert_eq!(numbers(wrap + 3, u32::MAX, 1), Some(wrap - 1..wrap + 2));
+    }
 }

@@ -25,7 +25,7 @@ use super::consume::{Delivery, Held};
 use super::error::{INVALID_FIELD, NOT_IMPLEMENTED, RESOURCE_DELETED, refuse};
 use super::link::{LinkId, Running};
 use crate::error::{Fault, Result};
-use crate::stream::cancels;
+use crate::stream::{Sent, cancels, may_hold_more};
 
 /// The most filters of a source: one of each kind.
 const FILTERS_MAX: usize = 6;
@@ -226,6 +226,7 @@ impl Connection {
     pub(super) fn deliver_from_stream(&mut self, id: LinkId) -> Result<()> {
         for _ in 0..TURN_MESSAGES {
             let (wanted, can_deliver) = (self.wanted(id), self.can_deliver());
+            let has_room = may_hold_more(&self.wire, self.links[&id].unsettled.len(), &mut self.room_timer);
             let Some(Reading {
                 state: State::Idle(page),
                 offset,
@@ -240,7 +241,7 @@ impl Connection {
                 self.read_page(id);
                 return Ok(());
             }
-            if wanted == 0 {
+            if wanted == 0 || !has_room {
                 return Ok(());
             }
             let Some((sent, message)) = page.unsent.pop_front_if(|_| can_deliver) else {
@@ -252,7 +253,8 @@ impl Connection {
                 page.reader.claim().map(|claim| claim.deliver(sent)),
             );
             self.handle.counter().add_to_queue(stream, Count::Delivered, 1);
-            self.send(Delivery::new(id, message, Held::Offset(stream, named)))?;
+            let held = Held::Offset(Sent::new(&self.wire, id.consumer(), stream, named));
+            self.send(Delivery::new(id, message, held))?;
         }
         self.changed.insert(id);
         Ok(())

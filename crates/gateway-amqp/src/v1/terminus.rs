@@ -8,18 +8,20 @@ use fe2o3_amqp_types::messaging::{
     TerminusExpiryPolicy,
 };
 use fe2o3_amqp_types::performatives::Attach;
+use quorate_node::broker::StreamReader;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::session::{Leases, Subscription};
-use quorate_node::types::{Command, Destination, Millis, QueueName, Rejection, Settings};
+use quorate_node::types::{Command, Destination, MachineVersion, Millis, QueueName, Rejection, Settings};
 use quorate_node::{BrokerError, Reason};
 use quorate_rabbitmq::amqp1::address::{self, Address};
 use quorate_rabbitmq::amqp1::to_table;
-use quorate_rabbitmq::table::short;
+use quorate_rabbitmq::table::{short, string};
 use quorate_rabbitmq::{arguments, exchanges, streams};
 use serde_amqp::Value;
 use serde_amqp::primitives::{Array, Symbol};
 
 use super::consume::Consumer;
+use super::deferral::DEFERRAL_TOKENS;
 use super::error::{INVALID_FIELD, NOT_IMPLEMENTED, refuse};
 use super::handshake::symbols;
 use super::link::{LinkId, Role};
@@ -61,6 +63,11 @@ struct Asked {
     /// It has a filter or a mode that only a stream has.
     needs_stream: bool,
     consumer_timeout: Millis,
+}
+
+enum Subscribed {
+    Queue { lease: Option<Millis> },
+    Stream(Box<StreamReader>),
 }
 
 /// `answer` repeats the client's termini, and gets those that are in force.
@@ -112,8 +119,12 @@ pub(super) async fn open(
     if let (Err(_), Some(queue)) = (&role, &temporary) {
         scope.delete_queue(queue.clone(), false, false).await?;
     }
-    if matches!(&role, Ok(Role::Consumer(consumer)) if consumer.is_of_stream()) {
-        answer.offered_capabilities = Some(symbols(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"]));
+    if let Ok(Role::Consumer(consumer)) = &role {
+        answer.offered_capabilities = match consumer.is_of_stream() {
+            true => Some(symbols(["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQL_V1_0"])),
+            false => (scope.handle.broker().machine_version() >= MachineVersion::V7)
+                .then(|| symbols([DEFERRAL_TOKENS])),
+        };
     }
     Ok(Terminus {
         role: role?,
@@ -202,13 +213,11 @@ async fn open_source(
             queue
         }
         (false, None) => return Err(refuse(INVALID_FIELD, "a source needs the address /queues/QUEUE")),
-        (false, Some(text)) => match parse(text)? {
+        (false, Some(text)) => match parse(address::split_reader(text).0)? {
             Address::Queue(name) => handle.queue_name(&name)?,
             Address::DeclaredQueue(name) => declare_missing(scope, &name, &source.durable).await?,
-            Address::Exchange {
-                name,
-                routing_key: Some(key),
-            } if !address::is_version_2(text) => {
+            Address::Exchange { name, routing_key } if !address::is_version_2(text) && !name.is_empty() => {
+                let key = routing_key.unwrap_or_default();
                 let queue = temporary.insert(declare_temporary(scope).await?).clone();
                 let (source, to) = (short(&name), Destination::Queue(queue.clone()));
                 scope
@@ -240,12 +249,16 @@ async fn open_source(
         }
         subscribed => subscribed,
     };
-    let reading = subscribed??.map(|reader| stream::Reading::new(reader, asked.filters));
+    let (reading, lease) = match subscribed?? {
+        Subscribed::Stream(reader) => (Some(stream::Reading::new(*reader, asked.filters)), None),
+        Subscribed::Queue { lease } => (None, lease),
+    };
     Ok(Role::Consumer(Box::new(Consumer::new(
         queue,
         asked.is_settled,
         asked.message_bytes_max,
         reading,
+        lease,
     ))))
 }
 
@@ -255,7 +268,7 @@ async fn subscribe(
     queue: &QueueName,
     asked: &Asked,
     is_stream: bool,
-) -> Result<Result<Option<quorate_node::broker::StreamReader>>, BrokerError> {
+) -> Result<Result<Subscribed>, BrokerError> {
     let invalid = |arguments::Invalid(problem)| refuse(INVALID_FIELD, problem);
     let subscription = |priority, timeout| Subscription {
         consumer: asked.id.consumer(),
@@ -273,7 +286,7 @@ async fn subscribe(
             streams::consumer(&asked.arguments, &asked.name, handle.broker().wall_time()).map_err(invalid);
         let options = options.map(|options| asked.filters.with_start(options));
         let opened = crate::stream::open(handle, subscription(0, None), options).await?;
-        return Ok(opened.map(Some));
+        return Ok(opened.map(|reader| Subscribed::Stream(Box::new(reader))));
     }
     let (priority, timeout) = match arguments::consumer(&asked.arguments) {
         Ok(arguments) => arguments,
@@ -282,12 +295,15 @@ async fn subscribe(
     let timeout =
         timeout::lease(handle, queue, timeout, asked.consumer_timeout).filter(|_| !asked.is_settled);
     handle.subscribe(subscription(priority, timeout)).await?;
-    Ok(Ok(None))
+    Ok(Ok(Subscribed::Queue { lease: timeout }))
 }
 
 impl Asked {
     fn of(id: LinkId, attach: Attach, source: &Source, consumer_timeout: Millis) -> Result<Self> {
         let mut arguments = consumer_arguments(attach.properties.unwrap_or_default());
+        if let Some((_, Some(reader))) = source.address.as_deref().map(address::split_reader) {
+            arguments.insert(streams::READER.into(), string(&reader));
+        }
         let filters = Filters::parse(source.filter.iter().flatten(), &mut arguments)?;
         Ok(Self {
             id,

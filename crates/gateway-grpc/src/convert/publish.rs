@@ -62,6 +62,7 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
     let priority = Publication::priority(message.priority)?;
     Ok(Publication {
         typed_headers: Default::default(),
+        is_lowest: false,
         skips_dedup: false,
         marks: DedupMarks::default(),
         content: Content {

@@ -81,6 +81,8 @@ settings! {
     keep_bytes => keep_bytes,
     dedup_mode => dedup_mode,
     dedup_delay_max_ms => dedup_delay_max,
+    count_only_failures => count_only_failures,
+    strict_priorities => strict_priorities,
 }
 
 /// A type of the core's settings.
@@ -318,6 +320,8 @@ mod tests {
         let asked = v1::QueueSettings {
             dedup_mode: Some("replace".to_owned()),
             dedup_delay_max_ms: Some(9),
+            count_only_failures: Some(true),
+            strict_priorities: Some(true),
             lease_ms: Some(1),
             max_deliveries: Some(2),
             dead_letter_queue: None,

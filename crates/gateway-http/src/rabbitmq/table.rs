@@ -143,7 +143,8 @@ pub(super) const QUEUE: &[Group<Queue>] = &[
         families: &["queue_coarse_metrics"],
         metrics: &[
             ("queue_messages", |it| {
-                it.counts().and_then(|it| known(it.ready + it.leased))
+                it.counts()
+                    .and_then(|it| known(it.ready + it.leased + it.delayed))
             }),
             ("queue_messages_ready", |it| known(it.counts()?.ready)),
             ("queue_messages_unacked", |it| known(it.counts()?.leased)),

@@ -9,7 +9,7 @@ use crate::problem::Problem;
 
 const NO_EFFECT: &str = "Has no effect in Quorate";
 /// Tools read flags to see that an upgrade is complete, so all are enabled. NServiceBus requires `stream_queue`.
-const FLAGS: [(&str, &str); 11] = [
+const FLAGS: [(&str, &str); 13] = [
     ("detailed_queues_endpoint", "GET /api/queues/detailed"),
     (
         "implicit_default_bindings",
@@ -21,6 +21,8 @@ const FLAGS: [(&str, &str); 11] = [
     ("rabbitmq_4.0.0", NO_EFFECT),
     ("rabbitmq_4.1.0", NO_EFFECT),
     ("rabbitmq_4.2.0", NO_EFFECT),
+    ("rabbitmq_4.3.0", NO_EFFECT),
+    ("rabbitmq_4.4.0", NO_EFFECT),
     ("stream_queue", "Queues of the type stream, over AMQP 0-9-1"),
     ("user_limits", "Limits on the connections and channels of a user"),
     ("virtual_host_metadata", "Descriptions and tags of vhosts"),

@@ -126,6 +126,7 @@ pub(super) async fn get(call: &Call) -> Answer {
         size.map_err(|_| Problem::invalid(format_args!("{name} must not be negative")))
     };
     let ack_mode = call.required_text("ackmode")?;
+    let version = call.broker.machine_version();
     let get = Get {
         requeues: ack_mode.ends_with("requeue_true"),
         count: size("count")?.ok_or_else(|| missing("count"))?.min(GET_COUNT_MAX),
@@ -137,9 +138,9 @@ pub(super) async fn get(call: &Call) -> Answer {
         },
         verdict: match ack_mode {
             "ack_requeue_false" => Verdict::Ack,
-            "ack_requeue_true" => Requeue::Recover.verdict(&queue.settings),
-            "reject_requeue_true" => Requeue::Reject.verdict(&queue.settings),
-            "reject_requeue_false" => Verdict::rejection(call.broker.machine_version(), String::new()),
+            "ack_requeue_true" => Requeue::Recover.verdict(&queue.settings, version, None),
+            "reject_requeue_true" => Requeue::Reject.verdict(&queue.settings, version, None),
+            "reject_requeue_false" => Verdict::rejection(version, String::new()),
             _ => {
                 return Err(Problem::invalid(
                     "ackmode must be ack_requeue_true, ack_requeue_false, reject_requeue_true or reject_requeue_false",

@@ -38,13 +38,14 @@ impl Stats {
         merged(self.lengths(), json!({ "message_stats": self.message_stats() }))
     }
 
-    /// Delayed and dead messages are left out: more workers would not get them. An unknown length is absent, as on RabbitMQ.
+    /// Dead messages are left out. An unknown length is absent, as on RabbitMQ.
     pub(super) fn lengths(&self) -> Value {
-        let messages = self.counts.ready + self.counts.leased;
+        let messages = self.counts.ready + self.counts.leased + self.counts.delayed;
         let lengths = json!({
             "messages": messages,
             "messages_ready": self.counts.ready,
             "messages_unacknowledged": self.counts.leased,
+            "messages_delayed": self.counts.delayed,
         });
         let marker = |partial: Partial| json!({ "partial": { "age_ms": partial.age_ms() } });
         match self.partial {

@@ -2,7 +2,7 @@
 //! only in the requests of its own connection, and in responses to a caller who has given it.
 
 use quorate_core::access::Permissions;
-use quorate_core::command::REPLY_TO;
+use quorate_core::command::{REPLY_TO, SOLE_NAME};
 
 /// The hexadecimal digits that a gateway appends to [`REPLY_TO`] and a dot.
 const SECRET_DIGITS: usize = 32;
@@ -13,9 +13,9 @@ pub(super) fn is_for_replies(queue: &str) -> bool {
         .is_some_and(|suffix| suffix.starts_with('.'))
 }
 
-/// Whether a gateway has generated this name for direct replies.
+/// Whether a gateway has generated this name for direct replies, or for a sole connection.
 pub(crate) fn is_secret(queue: &str) -> bool {
-    queue.strip_prefix(REPLY_TO).and_then(after_secret) == Some("")
+    queue.strip_prefix(REPLY_TO).and_then(after_secret) == Some("") || queue.starts_with(SOLE_NAME)
 }
 
 /// The text with [`REPLY_TO`] in place of each secret name.

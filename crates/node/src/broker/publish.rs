@@ -182,7 +182,9 @@ impl Broker {
             ignores_marks: false,
         };
         let mut messages = publishes.iter().flat_map(|publish| &publish.messages);
-        if !encoding.routed.is_empty() || messages.any(|message| !message.content.dedup_id.is_empty()) {
+        if !encoding.routed.is_empty()
+            || messages.any(|message| message.is_lowest || !message.content.dedup_id.is_empty())
+        {
             self.root().consensus.with_state(|state| {
                 encoding.ignores_marks = state.machine_version() < MachineVersion::V7;
                 let keeps_headers = state.routes_by_header("");

@@ -55,7 +55,7 @@ impl Broker {
                 id,
                 Command::DeclareQueue {
                     name,
-                    settings: Box::new(settings),
+                    settings: Box::new(settings.under(self.machine_version())),
                 },
             )
             .await?;
@@ -119,7 +119,7 @@ impl Broker {
             id,
             Command::UpdateQueue {
                 name,
-                settings: Box::new(settings),
+                settings: Box::new(settings.under(self.machine_version())),
             },
         )
         .await

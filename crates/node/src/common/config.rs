@@ -13,7 +13,7 @@ use quorate_raft::{Clock, LogEngine, Recovery, Transport};
 
 use crate::common::audit::Audit;
 pub use crate::common::content::{AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX};
-use crate::common::content::{AmqpRouting, Content};
+use crate::common::content::{AmqpRouting, ReadAmqpRouting};
 use crate::common::error::BrokerError;
 
 /// Largest body of a message: 16 MiB.
@@ -129,7 +129,7 @@ pub struct Config {
     /// 0 = never.
     pub memory_max: Option<u64>,
     /// Reads the AMQP properties of a dead letter, which this crate cannot parse.
-    pub amqp_routing: fn(&Content) -> AmqpRouting,
+    pub amqp_routing: ReadAmqpRouting,
     /// The transport between nodes: TCP, except in a simulation.
     pub transport: Arc<dyn Transport>,
     /// This node's clock: the system clock, except in a simulation.
@@ -251,7 +251,7 @@ impl Default for Config {
             requires_login: false,
             logins: Logins::default(),
             zone: None,
-            amqp_routing: |_| AmqpRouting::default(),
+            amqp_routing: |_, _| AmqpRouting::default(),
             peer_dial: BTreeMap::new(),
             heartbeat: raft.heartbeat,
             election_timeout_min: raft.election_timeout_min,

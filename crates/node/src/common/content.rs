@@ -68,6 +68,9 @@ pub struct AmqpRouting {
     pub extra_keys: Vec<String>,
 }
 
+/// Finds the [`AmqpRouting`] of a dead letter, from its content and the annotations that its consumers have added.
+pub type ReadAmqpRouting = fn(&Content, Option<&quorate_core::command::Annotations>) -> AmqpRouting;
+
 impl Content {
     /// Checks the limit of the headers, and encodes the content for the log.
     pub fn encode(self) -> Result<Bytes, BrokerError> {

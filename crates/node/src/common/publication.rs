@@ -27,6 +27,8 @@ pub struct Publication {
     pub deliver_at: Timestamp,
     /// Time to live. Zero = the queue's TTL.
     pub ttl: Millis,
+    /// It has the priority 0, and not none.
+    pub is_lowest: bool,
     /// The values that exchanges route by instead of, or beside, the text of the headers.
     pub typed_headers: BTreeMap<String, String>,
     /// Its dedup id is only shown to consumers, and drops neither this message nor a later one.
@@ -214,6 +216,7 @@ impl<'a> Encoder<'a> {
             deliver_at: check_time("deliver_at_ms", publication.deliver_at)?,
             ttl: publication.ttl,
             priority,
+            is_lowest: publication.is_lowest && !self.encoding.ignores_marks,
             routing_fields,
         })
     }

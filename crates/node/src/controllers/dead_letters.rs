@@ -17,7 +17,7 @@ use quorate_core::ids::{ExchangeName, QueueId, VhostName};
 use quorate_core::placement::ShardChange;
 use tokio::time::Instant;
 
-use crate::common::content::{AmqpRouting, Content};
+use crate::common::content::{AmqpRouting, Content, ReadAmqpRouting};
 use crate::groups::Member;
 
 /// Under load the state is read at most this often.
@@ -34,7 +34,7 @@ const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
 /// The task of one group's leader.
 pub(crate) struct DeadLetterRouter {
     pub(crate) member: Member,
-    pub(crate) amqp_routing: fn(&Content) -> AmqpRouting,
+    pub(crate) amqp_routing: ReadAmqpRouting,
 }
 
 impl DeadLetterRouter {
@@ -92,7 +92,8 @@ impl DeadLetterRouter {
                 continue;
             };
             let fields = Content::decode(&stored).ok().map(|mut content| {
-                let AmqpRouting { headers, extra_keys } = (self.amqp_routing)(&content);
+                let AmqpRouting { headers, extra_keys } =
+                    (self.amqp_routing)(&content, letter.annotations.as_deref());
                 content.headers.extend(headers);
                 StoredFields {
                     exchange: ExchangeName::in_vhost(&vhost, &content.exchange).ok(),

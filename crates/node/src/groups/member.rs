@@ -117,7 +117,17 @@ impl Member {
             wall_offset: self.groups.wall_offset(),
             ..details.clone()
         });
-        sent.or_else(|| self.consensus().with_state(|state| state.lease_details(token)))
+        let details = sent.or_else(|| self.consensus().with_state(|state| state.lease_details(token)))?;
+        let counts_only_failures = self.groups.look_at_root(|state| {
+            let settings = state
+                .name_of_queue(token.queue)
+                .and_then(|name| state.settings(name));
+            settings.is_some_and(|settings| settings.count_only_failures)
+        });
+        Some(LeaseDetails {
+            failures: counts_only_failures.then_some(token.attempt.saturating_sub(1)),
+            ..details
+        })
     }
 
     /// A linearizable read, for which the origin has checked the permissions. The origin's read of the root, in which it found

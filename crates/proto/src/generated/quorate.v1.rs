@@ -356,6 +356,12 @@ pub struct QueueSettings {
     /// A replacement is delayed until at most this long after the first of the replaced publishes; 0 (default) = no limit.
     #[prost(uint64, optional, tag = "33")]
     pub dedup_delay_max_ms: ::core::option::Option<u64>,
+    /// Only a failure uses an attempt. A message that an AMQP consumer returns, or holds past its timeout, uses none.
+    #[prost(bool, optional, tag = "34")]
+    pub count_only_failures: ::core::option::Option<bool>,
+    /// While `max_priority` is 0, the queue has the 32 priorities of RabbitMQ's quorum queues. A message without one has 4.
+    #[prost(bool, optional, tag = "35")]
+    pub strict_priorities: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupWeights {

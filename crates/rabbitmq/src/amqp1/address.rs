@@ -3,6 +3,7 @@
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
 use crate::exchanges::DEFAULT_EXCHANGE;
+use crate::streams::READER;
 
 /// All but the unreserved characters of a URI.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
@@ -72,6 +73,15 @@ impl Address {
 #[must_use]
 pub fn is_version_2(text: &str) -> bool {
     text.starts_with(QUEUES) || text.starts_with(EXCHANGES)
+}
+
+/// Splits `?x-stream-reader=NAME` off a source's address, for clients that cannot set the properties of a link.
+#[must_use]
+pub fn split_reader(text: &str) -> (&str, Option<String>) {
+    match text.rsplit_once(&format!("?{READER}=")) {
+        Some((address, name)) if let Some(name) = decoded(name) => (address, Some(name)),
+        _ => (text, None),
+    }
 }
 
 /// The address of a queue.

@@ -384,7 +384,7 @@ impl Message {
 }
 
 /// The wall time in a value of [`DELIVERY_TIME`]. The error says what is wrong with it.
-pub fn delivery_time(value: &Value) -> Result<Timestamp, String> {
+pub(super) fn delivery_time(value: &Value) -> Result<Timestamp, String> {
     let millis = match value {
         Value::Timestamp(at) => Some(at.milliseconds()),
         other => to_field(other).as_ref().and_then(table::as_integer),

@@ -10,20 +10,26 @@
 //! | `envelope` | the stored sections of a message |
 //! | `inbound` | splits and converts a published message |
 //! | `outbound` | the sections of a delivery |
+//! | `readable` | a message as people are shown it |
+//! | `disposition` | the outcomes of consumers |
 //! | `address` | the addresses of sources and targets |
 //! | `filter` | property filters and SQL filters |
 
 pub mod address;
+mod disposition;
 mod envelope;
 pub mod filter;
 mod inbound;
 mod outbound;
+mod readable;
 mod scan;
 mod value;
 
+pub use self::disposition::{Details, Disposition, Outcome, TOKEN_BYTES_MAX, deferral_token};
 pub(crate) use self::inbound::fits_frame;
-pub use self::inbound::{Message, SECTIONS_BYTES_MAX, Sections, delivery_time};
+pub use self::inbound::{Message, SECTIONS_BYTES_MAX, Sections};
 pub use self::outbound::Encoded;
+pub(crate) use self::readable::{OWN_PROPERTIES, own_properties, plain_body};
 pub use self::scan::{Item, Malformed};
 pub(crate) use self::value::header_of_annotation;
 pub use self::value::{from_table, make_encodable, text, to_table};

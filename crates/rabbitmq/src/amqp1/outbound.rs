@@ -15,16 +15,15 @@ use serde_amqp::primitives::OrderedMap;
 use super::envelope::Envelope;
 use super::filter::Fields;
 use super::value::{
-    binary, from_field, parse_uuid, put, put_elements, string_or_binary, symbol, text, timestamp,
+    MAP32, binary, from_field, parse_uuid, put, put_elements, string_or_binary, symbol, text, timestamp,
 };
 use super::{BASIC_TYPE, CC, DEATHS, ENCODED_BODY, Item, Section, Sections, address, header, property};
 use crate::exchanges::shown;
 use crate::message::deaths::{self, Published};
-use crate::message::{self, DELAY, DELIVERY_COUNT, PERSISTENT, Property, PropertyList};
+use crate::message::{self, DELAY, PERSISTENT, Property, PropertyList};
 use crate::streams::OFFSET;
 use crate::table::{as_integer, field};
 
-const MAP32: u8 = 0xd1;
 const ARRAY32: u8 = 0xf0;
 const BINARY32: u8 = 0xb0;
 const STRING32: u8 = 0xb1;
@@ -252,10 +251,9 @@ impl Delivery<'_> {
         added.insert("x-exchange", &exchange.into());
         added.insert("x-routing-key", &routing_key.into());
         if self.is_redelivered && self.details.is_durable {
-            added.insert(
-                DELIVERY_COUNT,
-                &Value::Long(i64::from(self.details.deliveries) - 1),
-            );
+            for (name, count) in message::redelivery_counts(self.details) {
+                added.insert(name, &Value::Long(count));
+            }
         }
         if let Some(offset) = self.offset {
             added.insert(OFFSET, &Value::Long(offset.cast_signed()));

@@ -67,24 +67,21 @@ impl<'a> Item<'a> {
 
     /// Decodes it with `serde_amqp`, after a [scan](Self::scan). `encoded` are the bytes that it was taken from.
     pub fn decode<T: DeserializeOwned>(self, encoded: &[u8], values_max: usize) -> Result<T, Malformed> {
-        // The decoder misreads an empty array, and one of anything but scalars. It ignores the sizes of lists and maps, so a null can stand
-        // there. That changes no meaning in a disposition, whose annotations are [taken as they are](Self::modified_annotations).
-        let is_disposition = self.has_descriptor(0x15, "amqp:disposition:list");
-        let misspelt = self.misspelt_expiry_policies();
+        // The decoder misreads an empty array, and one of anything but scalars. It ignores the sizes of lists and maps, so a null can stand there.
+        let [source_policy, target_policy] = self.misspelt_expiry_policies();
+        let ignored = [source_policy, target_policy, self.error_details()];
         let (mut changed, mut copied) = (Vec::new(), 0);
         self.visit(values_max, |item| {
             let start = item.data.as_ptr().addr() - encoded.as_ptr().addr();
-            // Such a symbol has no elements, so it is replaced as an empty array is.
-            let is_misspelt = misspelt.contains(&Some(item.data.as_ptr()));
-            if item.kind() != Kind::Array && !is_misspelt || start < copied {
+            let is_ignored = ignored.contains(&Some(item.data.as_ptr())) && !item.data.is_empty();
+            if item.kind() != Kind::Array && !is_ignored || start < copied {
                 return Ok(());
             }
             match item.elements()?.next().transpose()?.map(Item::kind) {
+                _ if is_ignored => {}
                 Some(Kind::Binary | Kind::Null | Kind::Other) => return Ok(()),
-                Some(_) if !is_disposition => {
-                    return Err(Malformed("an array in this frame may only have scalars"));
-                }
-                _ => {}
+                Some(_) => return Err(Malformed("an array in this frame may only have scalars")),
+                None => {}
             }
             changed.extend_from_slice(&encoded[copied..start - 1]);
             changed.push(NULL);
@@ -114,20 +111,19 @@ impl<'a> Item<'a> {
         })
     }
 
-    /// The annotations of a [scanned](Self::scan) disposition whose outcome is `modified`, each with its value as it was on the wire.
-    pub fn modified_annotations(self) -> Result<Vec<(Value, Vec<u8>)>, Malformed> {
-        const STATE: usize = 4;
-        const ANNOTATIONS: usize = 2;
-        let Some(map) = self.field(STATE).and_then(|state| state.field(ANNOTATIONS)) else {
-            return Ok(Vec::new());
-        };
-        let items = map.elements()?.collect::<Result<Vec<_>, _>>()?;
-        let entries = items.as_chunks().0.iter().map(|[key, value]| {
-            // No consumer could decode it otherwise.
-            value.value()?;
-            Ok((key.value()?, [value.constructor, value.data].concat()))
-        });
-        entries.collect()
+    /// Where the `info` of the error begins, in a detach, an end or a close. The decoder refuses the string keys that Proton and rhea send.
+    fn error_details(self) -> Option<*const u8> {
+        const INFO: usize = 2;
+        let places = [
+            (0x16, "amqp:detach:list", 2),
+            (0x17, "amqp:end:list", 0),
+            (0x18, "amqp:close:list", 0),
+        ];
+        let (.., place) = places
+            .into_iter()
+            .find(|(code, name, _)| self.has_descriptor(*code, name))?;
+        let info = self.field(place)?.field(INFO)?;
+        (info.kind() == Kind::Map).then_some(info.data.as_ptr())
     }
 
     /// Its value. It must have been [scanned](Self::scan), because this recurses.
@@ -180,12 +176,12 @@ impl<'a> Item<'a> {
     }
 
     /// A field of a described list.
-    fn field(self, place: usize) -> Option<Self> {
+    pub(super) fn field(self, place: usize) -> Option<Self> {
         let list = self.described().filter(|(_, list)| list.kind() == Kind::List)?.1;
         list.elements().ok()?.nth(place)?.ok()
     }
 
-    fn has_descriptor(self, code: u8, name: &str) -> bool {
+    pub(super) fn has_descriptor(self, code: u8, name: &str) -> bool {
         (self.described()).is_some_and(|(descriptor, _)| descriptor.is_descriptor(code, name))
     }
 
@@ -203,6 +199,28 @@ impl<'a> Item<'a> {
 
     fn symbol(self) -> Option<&'a [u8]> {
         matches!(self.constructor, [0xa3 | 0xb3]).then(|| self.payload())
+    }
+
+    /// The bytes of a string or a symbol.
+    pub(super) fn text(self) -> Option<&'a [u8]> {
+        matches!(self.constructor, [0xa1 | 0xb1 | 0xa3 | 0xb3]).then(|| self.payload())
+    }
+
+    pub(super) fn flag(self) -> Option<bool> {
+        match (self.constructor, self.data) {
+            ([0x41], _) | ([0x56], [1]) => Some(true),
+            ([0x42], _) | ([0x56], [0]) => Some(false),
+            _ => None,
+        }
+    }
+
+    pub(super) fn uint(self) -> Option<u32> {
+        let is_uint = matches!(self.constructor, [0x43 | 0x52 | 0x70]);
+        is_uint.then(|| {
+            self.data
+                .iter()
+                .fold(0, |number, byte| number << 8 | u32::from(*byte))
+        })
     }
 
     /// Its bytes after its size.

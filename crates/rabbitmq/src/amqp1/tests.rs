@@ -75,7 +75,7 @@ fn a_bare_message_is_delivered_byte_for_byte() {
 fn other_protocols_get_the_payloads_and_the_converted_properties() {
     let content = publish(&[PROPERTIES, APPLICATION_PROPERTIES, DATA, LONG_DATA]).content;
     assert_eq!((&content.body[..], &*content.headers["n"]), (&b"abc"[..], "5"));
-    assert_eq!(stored_routing(&content).headers["n"], "5 (number)");
+    assert_eq!(stored_routing(&content, None).headers["n"], "5 (number)");
     let (queue, message) = stored(content);
     let properties = outbound_of_stream(&queue, message).properties;
     let headers = PropertyList::parse(&properties).unwrap().headers().unwrap();
@@ -228,10 +228,12 @@ fn the_annotations_of_modified_keep_their_bytes() {
         let encoded = [b"\x00\x53\x15", &fields[..]].concat();
         let disposition = Item::take(&mut &encoded[..]).unwrap();
         assert!(disposition.decode::<Value>(&encoded, 100).is_ok());
-        assert_eq!(
-            disposition.modified_annotations(),
-            Ok(vec![(Value::Symbol("x-a".into()), value.to_vec())])
-        );
+        let kept = Disposition::parse(disposition)
+            .unwrap()
+            .unwrap()
+            .details
+            .annotations;
+        assert_eq!(kept["x-a"], value.to_vec());
     }
 }
 

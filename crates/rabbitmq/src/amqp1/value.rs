@@ -11,6 +11,9 @@ use crate::table::{self, string};
 
 /// As in RabbitMQ, a longer string of 0-9-1 becomes a binary.
 const STRING_BYTES_MAX: usize = 4096;
+const BOOLEAN: u8 = 0x56;
+const LIST32: u8 = 0xd0;
+pub(super) const MAP32: u8 = 0xd1;
 const UUID_PREFIX: &str = "urn:uuid:";
 
 /// A string or a symbol.
@@ -177,9 +180,34 @@ pub(super) fn parse_uuid(text: &[u8]) -> Option<Uuid> {
     uuid_text(&uuid).eq_ignore_ascii_case(text).then_some(uuid)
 }
 
-/// The encoder gets arrays wrong, unless they have numbers or ASCII strings. A client's value must be [encodable](make_encodable).
+/// `serde_amqp` gets arrays wrong, unless they have numbers or ASCII strings, so a client's value must be [encodable](make_encodable).
+/// It also reserves the size of a list's first element for each of the others, so lists and maps are written here.
 pub(super) fn put(output: &mut Vec<u8>, value: &Value) {
-    (value.serialize(&mut Serializer::new(output))).expect("memory takes a value of less than 4 GiB");
+    match value {
+        Value::List(values) if !values.is_empty() => {
+            output.push(LIST32);
+            put_elements(output, |output| {
+                values.iter().map(|value| put(output, value)).count()
+            });
+        }
+        Value::Map(entries) => {
+            output.push(MAP32);
+            put_elements(output, |output| {
+                for (key, value) in entries {
+                    put(output, key);
+                    match value {
+                        // As RabbitMQ writes it. Its JavaScript client takes the shorter form for false.
+                        Value::Bool(flag) => output.extend([BOOLEAN, u8::from(*flag)]),
+                        _ => put(output, value),
+                    }
+                }
+                2 * entries.len()
+            });
+        }
+        _ => {
+            (value.serialize(&mut Serializer::new(output))).expect("memory takes a value of less than 4 GiB");
+        }
+    }
 }
 
 /// Appends the size and the count of a map32 or an array32, and then its elements. `elements` returns their count.

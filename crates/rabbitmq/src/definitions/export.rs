@@ -25,7 +25,7 @@ use crate::table::field_table;
 use crate::{declared, limits, policy};
 
 /// RabbitMQ reads this field to choose the default password hash.
-const FORMAT_VERSION: &str = "4.2.0";
+const FORMAT_VERSION: &str = crate::RABBITMQ_VERSION;
 
 /// A definitions file.
 #[derive(Debug)]
@@ -403,6 +403,7 @@ impl<'a> Scope<'a> {
             .two_priorities
             .get_or_insert(is_quorum_default && takes_default);
         let mut imported = plain.patched(&patch);
+        imported.imply_quorum_defaults(&patch);
         if settings.has_native_defaults() {
             imported.backoff_initial = BACKOFF_INITIAL_DEFAULT;
         }
@@ -482,6 +483,7 @@ fn binding(binding: &Binding, kind: Option<ExchangeKind>, stored: Option<&str>) 
         destination_type,
         routing_key: binding.routing_key.clone(),
         arguments: declared::binding_arguments(binding, kind.unwrap_or(ExchangeKind::Direct), stored),
+        quorate_arguments: stored.and_then(declared::encoded_table).map(str::to_owned),
     }
 }
 

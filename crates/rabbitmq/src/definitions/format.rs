@@ -183,6 +183,9 @@ pub(super) struct Binding {
     pub(super) routing_key: String,
     #[serde(default, deserialize_with = "arguments")]
     pub(super) arguments: Arguments,
+    /// The same as an AMQP table in base64, if JSON loses one of their types. RabbitMQ ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) quorate_arguments: Option<String>,
 }
 
 #[derive(Clone, Copy, Deserialize, Serialize)]

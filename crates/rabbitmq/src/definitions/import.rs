@@ -132,6 +132,7 @@ async fn run(
         topology: Topology::read(broker).await?,
         default_vhost: vhost.clone(),
         restricts_administrators: broker.follows_rabbitmq(),
+        old_source: super::differences::old_source(&file),
         ..Planner::default()
     };
     let mut import = Import {
@@ -262,9 +263,7 @@ async fn run(
         .notes
         .extend(unknown.map(|(key, _)| format!("the list {key} is ignored")));
     super::truncate(&mut report.notes);
-    report
-        .notes
-        .extend(super::differences::notes(&file, &import.planner));
+    report.notes.extend(super::differences::notes(&file));
     Ok(report)
 }
 

@@ -14,6 +14,7 @@ use super::plan::Planner;
 /// If the file is malformed.
 pub fn reexport(json: &str) -> Result<(Exported, Vec<String>), String> {
     let (file, mut planner, mut planned) = (File::parse(json)?, Planner::default(), Vec::new());
+    planner.old_source = super::differences::old_source(&file);
     planner
         .topology
         .vhosts

@@ -59,12 +59,21 @@ pub(super) struct Planner {
     pub(super) default_vhost: VhostName,
     /// Permissions bind an administrator too, as in RabbitMQ.
     pub(super) restricts_administrators: bool,
+    /// The release that has written the file, if that is RabbitMQ 4.2 or earlier, or Quorate 0.6.0 or earlier.
+    pub(super) old_source: Option<OldSource>,
     /// The parts of the last definition that have no effect.
     pub(super) ignored: Vec<String>,
     /// The parts of the last definition that affect messages or access, and cannot be imported.
     pub(super) left_out: Vec<String>,
     /// The users whose topic permissions cannot be imported. They would have more access than the file gives them.
     pub(super) withheld: BTreeSet<String>,
+}
+
+/// A broker whose quorum queues count every requeue, and have two priorities.
+#[derive(Clone, Copy)]
+pub(super) struct OldSource {
+    /// As RabbitMQ has since 4.0.
+    pub(super) has_default_limit: bool,
 }
 
 impl Planner {
@@ -148,13 +157,20 @@ impl Planner {
             .pattern
             .as_deref()
             .ok_or_else(|| Invalid("it has no pattern".to_owned()))?;
-        let policy = policy::parse(
-            id.clone(),
-            pattern,
-            &given.apply_to,
-            given.priority,
-            &given.definition,
-        )?;
+        let (definition, unknown): (Arguments, Arguments) =
+            (given.definition.clone().into_iter()).partition(|(key, _)| policy::is_known(key));
+        // With no other key, the refusal names the unknown one.
+        let definition = if definition.is_empty() {
+            &given.definition
+        } else {
+            &definition
+        };
+        let policy = policy::parse(id.clone(), pattern, &given.apply_to, given.priority, definition)?;
+        self.left_out.extend(
+            unknown
+                .keys()
+                .map(|key| format!("the key {key} is not recognised")),
+        );
         self.check_placement(policy.queue.placement.as_ref())?;
         Ok(put(&mut self.topology.policies, id, policy, |_, policy| {
             Change::Policy(Box::new(policy))
@@ -276,9 +292,16 @@ impl Planner {
         let (mut own, mut own_patch) = (queue.quorate_settings.clone(), SettingsPatch::default());
         let is_paused = own.remove(PAUSED).map_or(Some(false), |paused| paused.as_bool());
         let is_paused = is_paused.ok_or_else(|| Invalid(format!("{PAUSED} must be true or false")))?;
+        if let Some(source) = self.old_source.filter(|_| !is_stream) {
+            (patch.count_only_failures, patch.strict_priorities) = (Some(false), Some(false));
+            patch.has_implied_limit = (!source.has_default_limit).then_some(false);
+        }
         native::read(&own, &vhost, &mut |name, given| {
             own_patch.set(name, given).and(patch.set(name, given))
         })?;
+        if own_patch.deliveries_max.is_some() {
+            patch.has_implied_limit = Some(false);
+        }
         self.check_placement(patch.placement.as_ref())?;
         if let Some(known) = self.topology.queues.get(&name) {
             check_shared(&name, known)?;
@@ -297,7 +320,8 @@ impl Planner {
             differences.extend(other.map(|asked| format!("placement: is {is}, asked {asked}")));
             return equivalent(&differences);
         }
-        let settings = Settings::default().patched(&patch);
+        let mut settings = Settings::default().patched(&patch);
+        settings.imply_quorum_defaults(&patch);
         settings.check()?;
         settings.check_type()?;
         self.topology.queues.insert(name.clone(), settings);
@@ -341,7 +365,10 @@ impl Planner {
             Destination::Exchange(to) if !is_default(&source) && !is_default(to) => {}
             _ => return Err(Invalid("the default exchange cannot be bound".to_owned())),
         }
-        let table = field_table(&given.arguments);
+        let table = match &given.quorate_arguments {
+            Some(typed) => declared::typed_table(typed, &given.arguments),
+            None => field_table(&given.arguments),
+        };
         let headers = arguments::header_match(&table, Some(kind))?;
         let binding = Binding {
             source,
@@ -350,7 +377,7 @@ impl Planner {
             headers,
         };
         binding.check()?;
-        let arguments = declared::kept_arguments(&binding, kind, &table);
+        let arguments = declared::kept_with_types(&binding, kind, &table);
         if self.topology.bindings.contains_key(&binding) {
             return Ok(None);
         }

@@ -21,10 +21,11 @@ use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 
 pub use self::json::{check_headers, from_json, to_json};
 pub use self::native::{
-    has_field, json_of_browsed, json_of_delivery, json_of_stream_message, set_content_type, set_properties,
+    has_field, json_of_browsed, json_of_delivery, json_of_stream_message, readable_body, set_content_type,
+    set_properties,
 };
 pub(crate) use self::properties::{
-    DELAY, DELIVERY_COUNT, PERSISTENT, added_headers, basic_properties, details_of_letter,
+    DELAY, PERSISTENT, added_headers, basic_properties, details_of_letter, redelivery_counts,
 };
 pub use self::properties::{
     Inbound, Outbound, imported, inbound, outbound, outbound_of_stream, stored_routing,

@@ -2,6 +2,7 @@
 
 use std::mem::take;
 
+use bytes::Bytes;
 use quorate_node::Broker;
 use quorate_node::broker::{BrowsedMessage, Publication, StreamMessage};
 use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
@@ -13,6 +14,7 @@ use super::json::NAMES;
 use super::properties::{of_native, outbound_from, outbound_of_stream};
 use super::property_list::{Property, PropertyList};
 use super::{Error, Inbound, Result, check_headers, from_json, inbound, to_json};
+use crate::amqp1::{OWN_PROPERTIES, own_properties, plain_body};
 use crate::arguments::PROPERTY_PREFIX;
 use crate::table::{field, field_table, text};
 
@@ -60,7 +62,16 @@ pub fn json_of_stream_message(queue: &QueueName, message: &StreamMessage) -> Str
     if message.content.amqp_properties.is_empty() && message.details.letter.is_none() {
         return String::new();
     }
-    json_text(&outbound_of_stream(queue, message.clone()).properties)
+    json_text(
+        &outbound_of_stream(queue, message.clone()).properties,
+        &message.content,
+    )
+}
+
+/// The body that a browse shows: that of a message of AMQP 1.0 without its encoding.
+#[must_use]
+pub fn readable_body(content: &Content) -> Bytes {
+    plain_body(content).unwrap_or_else(|| content.body.clone())
 }
 
 fn json(
@@ -74,17 +85,18 @@ fn json(
         return String::new();
     }
     let (_, _, properties) = outbound_from(queue, dead_letter, redelivered, content, details);
-    json_text(&properties)
+    json_text(&properties, content)
 }
 
-fn json_text(properties: &[u8]) -> String {
-    to_json(properties).map_or_else(
-        |_| String::new(),
-        |properties| Value::from(properties).to_string(),
-    )
+fn json_text(properties: &[u8], content: &Content) -> String {
+    to_json(properties).map_or_default(|mut properties| {
+        let own = own_properties(content).into_iter();
+        properties.extend(own.map(|(name, value)| (name.to_owned(), value)));
+        Value::from(properties).to_string()
+    })
 }
 
-/// Whether a header, the `message_id` or the `correlation_id` has this value, and this name if one is given.
+/// Whether a header, the `message_id`, the `correlation_id` or a property that only AMQP 1.0 has, has this value, and this name if one is given.
 pub fn has_field(content: &Content, name: Option<&str>, value: &str) -> bool {
     let is_named = |own: &str| name.is_none_or(|name| name == own);
     let has_id = |list: PropertyList<'_>| {
@@ -96,6 +108,7 @@ pub fn has_field(content: &Content, name: Option<&str>, value: &str) -> bool {
         .iter()
         .any(|(name, own)| own == value && is_named(name))
         || PropertyList::parse_stored(&content.amqp_properties).is_ok_and(|(list, _)| has_id(list))
+        || (own_properties(content).iter()).any(|(name, own)| is_named(name) && own == value)
 }
 
 /// Adds properties to a message, with the effects that they have in an AMQP publish. Refuses those that contradict the
@@ -105,6 +118,8 @@ pub fn set_properties(
     message: &mut Publication,
     mut properties: Map<String, Value>,
 ) -> Result<()> {
+    // A message that was read back may have them, and only AMQP 1.0 can publish them.
+    properties.retain(|name, _| OWN_PROPERTIES.iter().all(|(_, own)| own != name));
     if let Some(name) = properties.keys().find(|name| !NAMES.contains(&name.as_str())) {
         let known = NAMES.join(", ");
         return Err(Error::Invalid(format!("{name:?} is not one of {known}")));
@@ -159,7 +174,7 @@ pub fn set_properties(
     *message = Publication {
         delay: either("the delay", message.delay, publication.delay)?,
         ttl: either("the TTL", message.ttl, publication.ttl)?,
-        deliver_at: message.deliver_at,
+        deliver_at: message.deliver_at.max(publication.deliver_at),
         ..publication
     };
     Ok(())

@@ -13,21 +13,20 @@ use quorate_node::content::dedup::{DEDUP_ID_HEADER, DEDUPLICATION_HEADER};
 use quorate_node::content::{AmqpRouting, Content};
 use quorate_node::schedule;
 use quorate_node::types::{
-    DEDUP_ORIGIN_HEADER, DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName, ROUTING_KEY_BYTES_MAX,
-    SPAN_MAX, UserName,
+    Annotations, DEDUP_ORIGIN_HEADER, DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName,
+    ROUTING_KEY_BYTES_MAX, SPAN_MAX, Timestamp, UserName,
 };
 
 use super::property_list::{Property, PropertyList, without_sections};
 use super::{Error, Result, deaths};
-use crate::amqp1::{fits_frame, header_of_annotation};
+use crate::amqp1::{DELIVERY_TIME, fits_frame, header_of_annotation};
 use crate::arguments::{self, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use crate::streams::OFFSET;
 use crate::table::{as_integer, field, label, short, string, table, text, typed_text};
 
 pub(crate) const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";
-pub(crate) const DELIVERY_COUNT: &str = "x-delivery-count";
-/// RabbitMQ 4.3 sets it beside [`DELIVERY_COUNT`].
+const DELIVERY_COUNT: &str = "x-delivery-count";
 const ACQUIRED_COUNT: &str = "x-acquired-count";
 /// `ImportedMessage::IMPORTED_INTO` of the client describes it.
 const IMPORTED_INTO: &str = "x-imported-into";
@@ -87,6 +86,7 @@ pub fn inbound(
     };
     let mut publication = Publication {
         delay: Millis(delay.unsigned_abs()),
+        deliver_at: delivery_time(headers)?,
         typed_headers: typed_headers(&properties, headers, is_hashed),
         ..queued(content, &properties, headers)?
     };
@@ -146,6 +146,7 @@ fn queued(content: Content, properties: &PropertyList<'_>, headers: &FieldTable)
         ttl: properties
             .get(Property::Expiration)
             .map_or(Ok(Millis(0)), expiration)?,
+        is_lowest: properties.get(Property::Priority) == Some(&[0]),
         content: Content {
             headers: visible(headers)
                 .map(|(name, value)| (name.to_string(), text(value)))
@@ -166,9 +167,9 @@ fn label_of(headers: &FieldTable, name: &str) -> Option<String> {
         .map(label)
 }
 
-/// What [`inbound`] has derived from the properties of a stored message for its routing.
+/// What [`inbound`] has derived from the properties of a stored message for its routing, with its annotations as headers.
 #[must_use]
-pub fn stored_routing(content: &Content) -> AmqpRouting {
+pub fn stored_routing(content: &Content, annotations: Option<&Annotations>) -> AmqpRouting {
     let routing = || -> Result<AmqpRouting> {
         let (properties, _) = PropertyList::parse_stored(&content.amqp_properties)?;
         let headers = &properties.headers()?;
@@ -178,7 +179,15 @@ pub fn stored_routing(content: &Content) -> AmqpRouting {
         })
     };
     // A message of another protocol has no properties.
-    routing().unwrap_or_default()
+    let mut routing = routing().unwrap_or_default();
+    for (name, value) in annotations.into_iter().flatten() {
+        let header =
+            header_of_annotation(value).map(|value| typed_text(&value).unwrap_or_else(|| text(&value)));
+        routing
+            .headers
+            .extend(header.map(|header| (name.clone(), header)));
+    }
+    routing
 }
 
 fn visible(headers: &FieldTable) -> impl Iterator<Item = (&ShortString, &AMQPValue)> {
@@ -228,6 +237,16 @@ fn delay(headers: &FieldTable) -> Result<i64> {
         }
         Err(_) => Ok(0),
     }
+}
+
+/// As in RabbitMQ, a value that is neither a timestamp nor a whole number delays nothing.
+fn delivery_time(headers: &FieldTable) -> Result<Timestamp> {
+    let millis = match field(headers, DELIVERY_TIME) {
+        Some(AMQPValue::Timestamp(seconds)) => seconds.saturating_mul(1_000),
+        other => other.and_then(as_integer).unwrap_or(0).max(0).cast_unsigned(),
+    };
+    quorate_node::check_time(DELIVERY_TIME, Timestamp(millis))
+        .map_err(|error| Error::Invalid(error.to_string()))
 }
 
 fn expiration(text: &[u8]) -> Result<Millis> {
@@ -369,8 +388,9 @@ pub(super) fn outbound_from(
             deaths::describe(&mut properties, &history, &published)?;
         }
         if counts_deliveries {
-            let count = AMQPValue::LongLongInt(i64::from(details.deliveries) - 1);
-            properties.change_headers(&[], &table([(DELIVERY_COUNT, count)]))?;
+            let counts =
+                redelivery_counts(details).map(|(name, count)| (name, AMQPValue::LongLongInt(count)));
+            properties.change_headers(&[DELIVERY_COUNT], &table(counts))?;
         }
         Ok(properties.encode())
     };
@@ -385,6 +405,18 @@ pub(super) fn outbound_from(
         .and_then(Result::ok)
         .unwrap_or_else(|| without_sections(&content.amqp_properties));
     (short(exchange), short(routing_key), properties)
+}
+
+/// The headers of a redelivery: its earlier deliveries, and those that count toward the limit. Where only failures count, the
+/// second is absent until there is one.
+pub(crate) fn redelivery_counts(details: &LeaseDetails) -> impl Iterator<Item = (&'static str, i64)> {
+    let acquired = i64::from(details.deliveries) - 1;
+    let counted = match details.failures {
+        Some(0) => None,
+        Some(failures) => Some(failures.into()),
+        None => Some(acquired),
+    };
+    std::iter::once((ACQUIRED_COUNT, acquired)).chain(counted.map(|count| (DELIVERY_COUNT, count)))
 }
 
 /// A client closes its connection on a frame that is too large, and could never take the message.

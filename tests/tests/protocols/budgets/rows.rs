@@ -69,10 +69,11 @@ pub(super) const ROWS: &[Row] = &[
     row!(stored_offsets, 10_000, 256, true, ["Stored offsets"]),
     row!(named_readers, 10_000, 64, false, []),
     row!(slow_readers, 10_000, 32, true, []),
+    row!(links_that_never_settle, 40, 4, false, ["Unsettled deliveries of a stream"]),
     row!(idle_connections, 10_000, 64, false, ["Client connections", "HTTP connections"]),
     row!(connections_full_of_channels, 500, 2, false, ["Open channels"]),
     row!(connections_full_of_consumers, 100, 2, false, ["Consumers of a connection"]),
-    row!(connections_full_of_links, 100, 4, false, ["Links of a connection"]),
+    row!(connections_full_of_links, 100, 4, false, ["Links of a connection", "Deferral tokens"]),
     row!(open_transactions, 20, 2, false, ["Messages and settlements of a transaction"]),
     row!(websockets_full_of_subscriptions, 200, 8, false, ["Subscriptions of a WebSocket"]),
     row!(line_connections_full_of_subscriptions, 200, 2, false, ["Subscriptions of a line"]),
@@ -462,17 +463,18 @@ async fn readers_with_filters(scene: &Scene, _: usize) -> Result<impl Sized + us
 }
 
 /// Each takes ten of many small messages, and acks none.
+async fn fill_stream(scene: &Scene, batches: usize) -> Result<()> {
+    let stream = scene.client.declare_queue(STREAM).queue_type("stream");
+    stream.send().await?;
+    for _ in 0..batches {
+        scene.client.publish_all(STREAM, tiny(BATCH)).await?;
+    }
+    Ok(())
+}
+
 async fn slow_readers(scene: &Scene, number: usize) -> Result<Connection> {
     if number == 0 {
-        scene
-            .client
-            .declare_queue(STREAM)
-            .queue_type("stream")
-            .send()
-            .await?;
-        for _ in 0..10 {
-            scene.client.publish_all(STREAM, tiny(BATCH)).await?;
-        }
+        fill_stream(scene, 10).await?;
     }
     let mut connection = amqp(scene).await?;
     let qos = basic::Qos {
@@ -491,6 +493,24 @@ async fn slow_readers(scene: &Scene, number: usize) -> Result<Connection> {
         .call(AMQPClass::Basic(basic::AMQPMethod::Consume(consume)))
         .await?;
     Ok(connection)
+}
+
+/// A reader of AMQP 1.0 takes every message of a stream, with unlimited credit.
+async fn links_that_never_settle(scene: &Scene, number: usize) -> Result<JoinSet<Result<()>>> {
+    if number == 0 {
+        fill_stream(scene, 1).await?;
+    }
+    let mut connection = v1::Connection::open(&url(scene)).await?;
+    let link = connection.attach_receiver(&v1::queue_address(STREAM)).await?;
+    connection.flow(link, u32::MAX, false);
+    let mut reader = JoinSet::new();
+    reader.spawn(async move {
+        loop {
+            connection.next_event().await?;
+        }
+    });
+    fill_stream(scene, if number < super::FEW { 1 } else { 5 }).await?;
+    Ok(reader)
 }
 
 async fn idle_connections(scene: &Scene, _: usize) -> Result<Connection> {
@@ -539,7 +559,12 @@ async fn connections_full_of_links(scene: &Scene, number: usize) -> Result<JoinS
     let mut connection = v1::Connection::open(&url(scene)).await?;
     for _ in 0..if number < super::FEW { 10 } else { 4_096 } {
         let link = connection.attach_receiver(&v1::queue_address(&queue)).await?;
-        connection.flow(link, 1_000, false);
+        // Without credit the claim stays open.
+        connection.claim(
+            link,
+            if link.0 % 2 == 0 { 1_000 } else { 0 },
+            &format!("{:256}", link.0),
+        );
     }
     // It must send heartbeats.
     let mut sender = JoinSet::new();

@@ -17,7 +17,7 @@ use crate::ids::PolicyName;
 use crate::legacy::{OldRule, Rules};
 
 /// RabbitMQ's keys, each with the settings that it gives.
-const RABBITMQ_KEYS: [(&str, &[&str]); 31] = [
+const RABBITMQ_KEYS: [(&str, &[&str]); 33] = [
     ("max-length", &["max_ready"]),
     ("max-length-bytes", &["max_ready_bytes"]),
     ("message-ttl", &["message_ttl_ms"]),
@@ -33,6 +33,8 @@ const RABBITMQ_KEYS: [(&str, &[&str]); 31] = [
     ("delayed-retry-type", &["delayed_retry"]),
     ("delayed-retry-min", &[]),
     ("delayed-retry-max", &[]),
+    ("consumer-disconnected-timeout", &[]),
+    ("member-placement-tag", &[]),
     ("queue-mode", &[]),
     ("queue-version", &[]),
     ("queue-leader-locator", &[]),

@@ -211,6 +211,12 @@ impl Settings {
         if self.has_implied_backoff.is_some() {
             defaults.backoff_initial = self.backoff_initial;
         }
+        if self.has_implied_limit.is_some() {
+            defaults.deliveries_max = self.deliveries_max;
+        }
+        // A policy may turn these defaults of a quorum queue off.
+        defaults.count_only_failures = self.count_only_failures;
+        defaults.strict_priorities = self.strict_priorities;
         let mut names = self.names_differing_from(&defaults);
         names.extend(self.arguments.contains_key("x-overflow").then_some("overflow"));
         names
@@ -230,6 +236,11 @@ impl Settings {
             ("max_age_ms" | "max_bytes", _) if replaces_retention => true,
             ("rate_burst", _) if loosens(current.queue_limit(), asked.queue_limit()) => false,
             ("group_rate_burst", _) if loosens(current.group_limit(), asked.group_limit()) => false,
+            ("max_deliveries", _)
+                if self.has_implied_limit.is_some() && current.deliveries_max == self.deliveries_max =>
+            {
+                true
+            }
             (_, limit @ Some(_)) => limit < current.limit(name) || !is_operator && !declared.contains(name),
             ("overflow" | "dead_letter_overflow", _) => self.is_quorum() || !declared.contains(&"overflow"),
             ("dead_letter_queue" | "dead_letter_exchange", _) => is_operator || !self.sends_dead_letters(),

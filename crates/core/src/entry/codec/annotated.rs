@@ -63,6 +63,7 @@ impl Serialize for LeaseDetails {
             history,
             annotations,
             wall_offset: _,
+            failures: _,
         } = self;
         (deliveries, is_durable, stored(history.as_ref(), annotations)).serialize(to)
     }
@@ -77,7 +78,7 @@ impl<'de> Deserialize<'de> for LeaseDetails {
             is_durable,
             history,
             annotations,
-            wall_offset: crate::WallOffset::default(),
+            ..Self::default()
         })
     }
 }

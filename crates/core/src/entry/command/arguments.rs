@@ -97,7 +97,8 @@ impl Target {
 }
 
 /// The metadata of one published message. Its content (properties and body) is in the batch.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// `codec::new_message` encodes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewMessage {
     /// Not delivered before this has passed.
     pub delay: Millis,
@@ -108,6 +109,8 @@ pub struct NewMessage {
     pub ttl: Millis,
     /// Higher ones are leased first, up to the queue's `priority_max`.
     pub priority: u8,
+    /// Its publisher has given it the priority 0. Only `strict_priorities` tell that from none. It needs machine version 7.
+    pub is_lowest: bool,
     /// Boxed, because few messages have these fields.
     pub routing_fields: Option<Box<RoutingFields>>,
 }
@@ -351,6 +354,13 @@ pub enum Verdict {
     /// target drops the message.
     Reject {
         /// Kept as the last error; up to 1,024 bytes.
+        reason: String,
+    },
+    /// Given back by its consumer, without using an attempt. Unlike a release, it may be delayed, and shows that the consumer works.
+    Return {
+        /// None = the queue's backoff, by the message's deliveries.
+        delay: Option<Millis>,
+        /// For the trace; up to 1,024 bytes.
         reason: String,
     },
 }

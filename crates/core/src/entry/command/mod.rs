@@ -4,11 +4,13 @@ mod arguments;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::arguments::*;
 use crate::access::AccessChange;
-pub use crate::message::annotations::{Annotations, annotation_bytes, check_annotations};
+pub use crate::delivery::deferral::DEFERRAL_TOKEN;
+pub use crate::message::annotations::{Annotations, annotation_bytes, check_annotations, keep_shortest};
 
 pub use crate::config::setting_value::{Given, Literal};
 pub use crate::config::settings::{
@@ -37,6 +39,8 @@ pub const PUBSUB_EXCHANGE: &str = "amq.pubsub";
 
 /// The queues of direct replies have this name, a dot and a random suffix.
 pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+/// The prefix of an exclusive queue that only stands for a name which one connection has at a time. It needs machine version 7.
+pub const SOLE_NAME: &str = "amq.rabbitmq.reply-to.sole.";
 
 /// The queue of an exchange of type `x-delayed-message` has this name, followed by that of the exchange.
 pub const DELAY_QUEUE_PREFIX: &str = "amq.delayed.";
@@ -442,6 +446,17 @@ pub enum Command {
         /// As the node that received the request has found.
         caller: Box<crate::stream::ReaderCaller>,
     },
+    /// As `Get`, for the first delayed message whose [deferral token](DEFERRAL_TOKEN) is one of these.
+    GetDeferred {
+        /// The session.
+        session: SessionId,
+        /// The queue.
+        queue: QueueName,
+        /// As the annotations have them.
+        tokens: Vec<Bytes>,
+        /// None = until the session ends.
+        lease: Option<Millis>,
+    },
 }
 
 /// What a command acts on. Permissions, reserved names and the routing to shards all follow from it.
@@ -513,7 +528,8 @@ impl Command {
             Self::Lease { queue, .. }
             | Self::Consume { queue, .. }
             | Self::Subscribe { queue, .. }
-            | Self::Get { queue, .. } => Subject::Deliveries(queue),
+            | Self::Get { queue, .. }
+            | Self::GetDeferred { queue, .. } => Subject::Deliveries(queue),
             Self::PurgeQueue { name: queue, .. }
             | Self::TrimStream { name: queue, .. }
             | Self::Operate { queue, .. } => Subject::Messages(queue),
@@ -570,10 +586,23 @@ impl Command {
     #[must_use]
     pub fn machine_version(&self) -> MachineVersion {
         match self {
-            Self::ChangeReaderAs { .. } => MachineVersion::V7,
+            Self::ChangeReaderAs { .. } | Self::GetDeferred { .. } => MachineVersion::V7,
+            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
+                if settings.needs_version_7() =>
+            {
+                MachineVersion::V7
+            }
+            _ if (self.publishes().iter()).any(|publish| publish.messages.iter().any(|it| it.is_lowest)) => {
+                MachineVersion::V7
+            }
+            Self::SetPolicy(policy) if policy.queue.needs_version_7() => MachineVersion::V7,
             Self::Settle { settlements } | Self::Transact { settlements, .. }
-                if (settlements.iter())
-                    .any(|settlement| matches!(settlement.verdict, Verdict::Reject { .. })) =>
+                if (settlements.iter()).any(|settlement| {
+                    matches!(
+                        settlement.verdict,
+                        Verdict::Reject { .. } | Verdict::Return { .. }
+                    )
+                }) =>
             {
                 MachineVersion::V7
             }
@@ -593,7 +622,7 @@ mod tests {
         let unknown = serde::de::value::StrDeserializer::<serde::de::value::Error>::new("");
         let variants = Command::deserialize(unknown).unwrap_err().to_string();
         assert!(
-            variants.ends_with("`ChangeReaderAs`"),
+            variants.ends_with("`GetDeferred`"),
             "give the new command an arm in `machine_version`, and name it here"
         );
     }

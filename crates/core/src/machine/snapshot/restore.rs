@@ -514,7 +514,7 @@ impl Restoring {
 
     /// Each copy of a message was written with its own routing information; this shares it again.
     fn share_routing_info(&mut self, page: &mut Page<Record>) {
-        for record in page.items_mut().filter(|record| record.shared) {
+        for record in page.items_mut().filter(|record| record.flags.is_shared()) {
             let id = record.id;
             if let Some(routing_info) = record.routing_info_mut() {
                 let first = self
@@ -533,10 +533,11 @@ impl Restoring {
         let Owner::Queue(queue) = self.owner else {
             return false;
         };
+        let rules = self.broker.rules;
         let Some(record) = self.broker.existing_queue_mut(queue).records.get_mut(position) else {
             return false;
         };
-        if record.shared {
+        if record.flags.is_shared() {
             let first = self
                 .annotations
                 .entry(record.id)
@@ -545,7 +546,9 @@ impl Restoring {
                 annotations.clone_from(first);
             }
         }
-        record.extra_mut().annotations.replace(annotations).is_none()
+        let is_first = record.annotations().is_none();
+        record.set_annotations(annotations, rules);
+        is_first
     }
 
     fn bind(&mut self, binding: Binding) -> Result<bool, RestoreError> {

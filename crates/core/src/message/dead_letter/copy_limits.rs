@@ -93,6 +93,16 @@ impl StateMachine {
         false
     }
 
+    /// Whether the owners of a queue stay within those limits with so many more bytes.
+    pub(crate) fn is_within_copy_limits(&self, queue: QueueId, bytes: u64) -> bool {
+        let (Some(usage), head) = (&self.usage.bytes, &self.existing_queue(queue).head) else {
+            return true;
+        };
+        QuotaOwner::of_queue(&head.name, &head.settings).all(|owner| {
+            (self.copy_limit(&owner)).is_none_or(|limit| usage.of(&owner).cast_unsigned() + bytes <= limit)
+        })
+    }
+
     fn copy_limit(&self, owner: &QuotaOwner) -> Option<u64> {
         if self.copy_limits.is_alarm && matches!(owner, QuotaOwner::Vhost(_)) {
             return Some(0);

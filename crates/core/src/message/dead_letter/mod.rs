@@ -467,8 +467,8 @@ impl StateMachine {
         if records < 2 {
             return;
         }
-        let known = u64::from(record.shared);
-        record.shared = true;
+        let known = u64::from(record.flags.is_shared());
+        record.flags.set_shared(true);
         self.shared.add(record.id, records as u64 - known);
         self.copies += records;
     }

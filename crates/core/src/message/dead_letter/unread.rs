@@ -14,6 +14,7 @@ use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::limits::{DISTINCT_FIELDS_MAX, LETTER_BYTES_PER_READ, LETTERS_PER_READ, PASSED_OVER_MAX};
 use crate::machine::hash::encoded_len;
 use crate::machine::state_machine::StateMachine;
+use crate::message::annotations::Annotations;
 use crate::outcome::{Outcome, Reply};
 use crate::queue::capacity::Evictions;
 use crate::queue::{Queue, State};
@@ -40,6 +41,8 @@ pub struct UnreadLetter {
     /// Set if the state has all that its route needs, so that only its targets must be looked up, and its content is
     /// not read.
     pub kept: Option<StoredFields>,
+    /// They are routed by as its headers are.
+    pub annotations: Option<Arc<Annotations>>,
 }
 
 /// What the content of a dead letter says. Persisted.
@@ -148,6 +151,7 @@ impl StateMachine {
                     id: record.id,
                     content_bytes: record.content_bytes,
                     kept,
+                    annotations: record.annotations().cloned(),
                 })
             });
         Some((id, letters.collect()))

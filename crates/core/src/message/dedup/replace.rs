@@ -312,7 +312,8 @@ impl StateMachine {
                 self.replace_at(id, position, successor.id);
                 continue;
             }
-            let is_alike = (record.priority, record.group) == (successor.priority, successor.group);
+            let is_alike = (record.priority, record.group) == (successor.priority, successor.group)
+                && record.flags.is_lowest() == successor.flags.is_lowest();
             if is_alike
                 && record.state == State::Ready
                 && predecessors.turn.is_none_or(|turn| position < turn.position)

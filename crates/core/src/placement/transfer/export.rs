@@ -300,6 +300,7 @@ impl Message {
                 // These are not encoded with their record.
                 history,
                 annotations: _,
+                annotation_bytes,
                 // It refers to the source's log.
                 arrived,
                 // These have a piece of their own.
@@ -318,7 +319,7 @@ impl Message {
                 deaths: _,
             } = extra;
             (*arrived, *suspect, *is_replayed) = (None, None, false);
-            (*succession, *transit) = (None, None);
+            (*succession, *transit, *annotation_bytes) = (None, None, 0);
             history.take()
         });
         Self {

@@ -150,7 +150,7 @@ impl StateMachine {
         if let Some(history) = history {
             *record.history_mut() = history;
         }
-        record.set_annotations(annotations);
+        record.set_annotations(annotations.into(), self.rules);
         if let State::Leased(lease) = &mut record.state {
             lease.token_position = Some(token_position);
         }
@@ -162,7 +162,8 @@ impl StateMachine {
             .as_ref()
             .and_then(|all| all.get(key.number as usize));
         record.properties_bytes = properties_bytes.map_or(0, |bytes| record.content_bytes.min(*bytes));
-        record.shared = self.add_moved_content(record.content(), key).is_shared;
+        let content = self.add_moved_content(record.content(), key);
+        record.flags.set_shared(content.is_shared);
         let (from, removal) = (self.existing_queue(queue).head.name.clone(), RemovalReason::Moved);
         self.emit_event(queue, record.id, Change::Arrived { from, removal });
         let position = self.insert(queue, record, &group);

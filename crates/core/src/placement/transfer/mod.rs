@@ -211,7 +211,7 @@ impl Message {
             id: _,
             group: _,
             properties_bytes: _,
-            shared: _,
+            flags: _,
             // These are the same in any group.
             content_bytes: _,
             failures: _,

@@ -76,6 +76,7 @@ pub(super) fn requests() -> Vec<Request> {
             ..NewMessage::default()
         },
         NewMessage {
+            is_lowest: false,
             delay: Millis(5),
             deliver_at: Timestamp(1_700_000_000_000),
             ttl: Millis(9),

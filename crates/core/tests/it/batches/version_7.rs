@@ -1,15 +1,17 @@
 //! The samples of machine version 7.
 
 use quorate_core::access::Secret;
-use quorate_core::command::{Command, SettingsPatch};
-use quorate_core::ids::UserName;
+use quorate_core::command::{
+    Command, DEFERRAL_TOKEN, NewMessage, Publish, SettingsPatch, Settlement, Verdict,
+};
+use quorate_core::ids::{Millis, UserName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::schedule::Owner;
 use quorate_core::stream::{ReaderCaller, ReaderChange};
 use quorate_core::{MachineVersion, batch};
 
 use super::{V6, check_kept_entry, check_kept_snapshot, kept};
-use crate::log::{Log, patch, queue};
+use crate::log::{Log, SESSION, annotate, patch, queue};
 use crate::streams::stream;
 
 const V7: MachineVersion = MachineVersion::V7;
@@ -76,4 +78,43 @@ fn the_command_of_version_6_passes_no_owner() {
     let mut log = with_stream(V7);
     log.run(reset("billing", 1, Some("ann")));
     std::assert_matches!(log.outcome(older), Err(Rejection::ForeignReader(..)));
+}
+
+#[test]
+fn returns_deferrals_and_the_lowest_priority_stay_readable() {
+    let mut log = Log::at(V7);
+    log.declare("jobs", patch!());
+    log.publish("jobs", &[0]);
+    let token = log.get("jobs").unwrap().token;
+    let give_back = Verdict::Return {
+        delay: Some(Millis(60_000)),
+        reason: "busy".to_owned(),
+    };
+    let verdicts = [annotate(&[(DEFERRAL_TOKEN, "a")]), give_back];
+    let lowest = NewMessage {
+        is_lowest: true,
+        ..NewMessage::default()
+    };
+    let commands = [
+        Command::UpdateQueue {
+            name: queue("jobs"),
+            settings: Box::new(patch!(count_only_failures: true, strict_priorities: true)),
+        },
+        Command::Settle {
+            settlements: verdicts.map(|verdict| Settlement { token, verdict }).into(),
+        },
+        Command::Publish(Publish::to_queue(queue("jobs"), vec![lowest])),
+        Command::GetDeferred {
+            session: SESSION,
+            queue: queue("jobs"),
+            tokens: vec!["b".into()],
+            lease: Some(Millis(1_000)),
+        },
+    ];
+    for command in check_kept_entry("batch-v7-quorum.bin", commands, V7) {
+        log.run(command);
+    }
+    let counts = log.counts("jobs");
+    assert_eq!((counts.ready, counts.delayed), (1, 1));
+    check_kept_snapshot("snapshot-v7-quorum.bin", log.broker, V7);
 }

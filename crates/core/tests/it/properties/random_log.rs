@@ -11,7 +11,7 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::{
-    Binding, Command, DEDUP_CANCEL_HEADER, DedupMarks, DedupMode, Destination, ExchangeKind,
+    Binding, Command, DEDUP_CANCEL_HEADER, DEFERRAL_TOKEN, DedupMarks, DedupMode, Destination, ExchangeKind,
     ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request,
     RoutingFields, Selector, SettingsPatch, Settlement, StoredFields, Target, Verdict,
 };
@@ -153,12 +153,13 @@ fn plan_of_dead_letters() -> impl Strategy<Value = Vec<PlannedEntry>> {
     (setting_up(), entries).prop_map(|(first, rest)| [vec![first], rest].concat())
 }
 
-/// As [`plan`], but some logs have queues that replace by dedup id, and some have link credit and annotations.
+/// As [`plan`], but some logs have queues that replace by dedup id, and some have the features of AMQP 1.0 or of quorum queues.
 pub(crate) fn any_plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
     prop_oneof![
         plan().boxed(),
         plan_with_replacements().boxed(),
-        plan_of_amqp_1().boxed()
+        plan_of_amqp_1().boxed(),
+        plan_of_quorum_queues().boxed()
     ]
 }
 
@@ -181,6 +182,62 @@ fn plan_of_amqp_1() -> impl Strategy<Value = Vec<PlannedEntry>> {
         let consumes = at_once(consumes.into_iter().map(planned));
         [vec![first, consumes], rest].concat()
     })
+}
+
+/// Returns, strict priorities and deferred messages, as the quorum queues of RabbitMQ have them.
+fn plan_of_quorum_queues() -> impl Strategy<Value = Vec<PlannedEntry>> {
+    let planned = prop_oneof![2 => planned().boxed(), 3 => planned_of_quorum_queues().boxed()];
+    let entries = prop::collection::vec(planned_entry(planned), 20..80);
+    (setting_up(), entries).prop_map(|(first, rest)| [vec![first], rest].concat())
+}
+
+fn planned_of_quorum_queues() -> impl Strategy<Value = Planned> {
+    const TOKEN: bytes::Bytes = bytes::Bytes::from_static(b"later");
+    let update =
+        any::<[bool; 2]>().prop_map(|[count_only_failures, strict_priorities]| Command::UpdateQueue {
+            name: busy(),
+            settings: Box::new(SettingsPatch {
+                count_only_failures: Some(count_only_failures),
+                strict_priorities: Some(strict_priorities),
+                priority_max: Some(0),
+                ..SettingsPatch::default()
+            }),
+        });
+    let get = session().prop_map(|session| Command::Get {
+        session,
+        consumer: ConsumerId::GET,
+        queue: busy(),
+    });
+    let claim = (session(), lease()).prop_map(|(session, lease)| Command::GetDeferred {
+        session,
+        queue: busy(),
+        tokens: vec![TOKEN],
+        lease,
+    });
+    let publish = (publish(), any::<bool>()).prop_map(|((_, mut messages), is_lowest)| {
+        for (message, _) in &mut messages {
+            message.is_lowest = is_lowest && message.priority == 0;
+        }
+        Planned::Publish {
+            target: Target::Queue(busy()),
+            messages,
+        }
+    });
+    let delay = prop::option::of(select(vec![Millis(0), Millis(20_000)]));
+    let give_back =
+        (any::<prop::sample::Index>(), delay, any::<bool>()).prop_map(|(lease, delay, defers)| {
+            let token = Verdict::Annotate([(DEFERRAL_TOKEN.to_owned(), TOKEN)].into());
+            let verdicts = defers.then_some(token).into_iter().chain([Verdict::Return {
+                delay,
+                reason: String::new(),
+            }]);
+            Planned::Settle(verdicts.map(|verdict| (lease, verdict)).collect())
+        });
+    prop_oneof![
+        2 => publish,
+        4 => give_back,
+        5 => prop_oneof![1 => update, 3 => get, 2 => claim].prop_map(|command| Planned::Command(command.into())),
+    ]
 }
 
 /// Annotations before each verdict. Two large values together exceed the limit.
@@ -644,6 +701,7 @@ pub(crate) fn new_message() -> impl Strategy<Value = NewMessage> {
     let deliver_at = prop_oneof![6 => Just(0), 1 => 1_000..3_000_u64].prop_map(Timestamp);
     let all = (span(), deliver_at, span(), priority, routing_fields());
     all.prop_map(|(delay, deliver_at, ttl, priority, routing_fields)| NewMessage {
+        is_lowest: false,
         delay,
         deliver_at,
         ttl,

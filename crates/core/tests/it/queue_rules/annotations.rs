@@ -2,8 +2,9 @@
 
 use std::assert_matches;
 
+use quorate_core::MachineVersion;
 use quorate_core::command::{
-    Annotations, Command, NewMessage, Publish, SettingsPatch, Settlement, Target, Verdict,
+    Annotations, Command, CopyLimits, NewMessage, Publish, SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::ids::ShardId;
 use quorate_core::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX};
@@ -100,4 +101,58 @@ fn a_dead_letter_keeps_them_in_a_stream_in_a_block_and_in_a_replay() {
         let token = log.get("jobs").unwrap().token;
         assert_eq!(log.broker.lease_details(token).unwrap().annotations, expected);
     }
+}
+
+#[test]
+fn they_count_toward_the_bytes_of_their_queue_from_version_7_on() {
+    let mut log = Log::at(MachineVersion(6));
+    log.declare("jobs", patch!());
+    log.publish("jobs", &[0]);
+    let held = [log.get("jobs").unwrap()];
+    log.settle(&held, &Verdict::Annotate(with_bytes("a", 100)));
+    assert_eq!(log.counts("jobs").bytes, 1);
+
+    log.run(Command::Upgrade {
+        to: MachineVersion::V7,
+    });
+    assert_eq!(log.counts("jobs").bytes, 101);
+    log.settle(&held, &Verdict::Annotate(with_bytes("a", 10)));
+    assert_eq!(log.counts("jobs").bytes, 11);
+    log.settle(&held, &Verdict::Ack);
+    assert_eq!(log.counts("jobs").bytes, 0);
+}
+
+#[test]
+fn during_an_alarm_the_short_ones_are_kept_and_the_verdict_says_so() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    log.publish("jobs", &[0]);
+    let token = log.get("jobs").unwrap().token;
+    log.run(Command::SetCopyLimits(CopyLimits {
+        is_alarm: true,
+        ..CopyLimits::default()
+    }));
+    let both = annotations(&[("count", "1"), ("trace", &"x".repeat(5_000))]);
+    let failure = Verdict::Nack {
+        delay: None,
+        reason: "failed".to_owned(),
+    };
+    let settlements =
+        Vec::from([Verdict::Annotate(both), failure].map(|verdict| Settlement { token, verdict }));
+    log.run(Command::Settle { settlements });
+
+    let again = log.get("jobs").unwrap();
+    assert!(
+        again.last_error.starts_with("failed; long annotations"),
+        "{again:?}"
+    );
+    let kept = log.broker.lease_details(again.token).unwrap().annotations;
+    assert_eq!(kept, annotations(&[("count", "1")]));
+
+    // Short ones do not add up.
+    let held = [again];
+    for key in ["a", "b", "c"] {
+        log.settle(&held, &Verdict::Annotate(with_bytes(key, 400)));
+    }
+    assert_eq!(log.counts("jobs").bytes, 1 + 6 + 400);
 }

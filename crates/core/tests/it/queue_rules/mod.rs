@@ -9,6 +9,7 @@ mod link_credit;
 pub(crate) mod newest;
 mod outages;
 pub(crate) mod policies;
+mod quorum;
 mod quotas;
 mod rabbitmq;
 mod random;

@@ -2,13 +2,14 @@
 
 use std::future::poll_fn;
 
+use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use quorate_core::MachineVersion;
 use quorate_core::command::{Command, SettingsPatch, Settlement};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, QueueName};
+use quorate_core::ids::{ConsumerId, Millis, QueueName};
 use quorate_core::outcome::Reply;
 
 use super::Connection;
@@ -41,7 +42,7 @@ impl Connection {
     }
 
     /// Its session, which this opens if there is none.
-    async fn session(&self) -> Result<&Mutex<Session>, BrokerError> {
+    pub(super) async fn session(&self) -> Result<&Mutex<Session>, BrokerError> {
         self.end_sessions_of_gone_nodes().await;
         self.session.get_or_try_init(|| self.attach()).await
     }
@@ -178,8 +179,39 @@ impl Connection {
             true => ConsumerId::REMOVING_GET,
             false => ConsumerId::GET,
         };
+        self.across_moves(|| self.get_once(&queue, consumer)).await
+    }
+
+    /// As [`get`](Self::get), for a message that was deferred under one of these tokens. None = the lease does not expire.
+    pub async fn get_deferred(
+        &self,
+        queue: &QueueName,
+        tokens: &[Bytes],
+        lease: Option<Millis>,
+    ) -> Result<Option<Leased>, BrokerError> {
+        let session = self.session().await?;
+        // The outcome that defers the message may still be on its way.
+        self.catch_up().await?;
+        self.wait_for_shards().await;
+        self.across_moves(|| Session::get_deferred(session, &self.requester, queue, (tokens, lease)))
+            .await
+    }
+
+    /// Whether a consumer is the single active one of its queue. None if the queue is placed, because its shard decides that.
+    #[must_use]
+    pub fn is_active(&self, queue: &QueueName, consumer: ConsumerId) -> Option<bool> {
+        self.look(|state| {
+            let is_placed = state.settings(queue)?.placement.is_some();
+            (!is_placed).then(|| state.is_active(queue, self.session_id, consumer))
+        })
+    }
+
+    async fn across_moves<F>(&self, get: impl Fn() -> F) -> Result<Option<Leased>, BrokerError>
+    where
+        F: Future<Output = Result<Option<Leased>, BrokerError>>,
+    {
         loop {
-            let got = self.get_once(&queue, consumer).await;
+            let got = get().await;
             match got.as_ref().err().and_then(BrokerError::refusing_move) {
                 Some(id) => self.requester.wait_for_move(id).await?,
                 None => return got,

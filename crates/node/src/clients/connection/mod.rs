@@ -16,7 +16,10 @@
 mod consumers;
 mod expiry;
 mod logins;
+mod sole;
 mod transact;
+
+pub use self::sole::SoleName;
 
 use std::sync::Arc;
 
@@ -457,7 +460,6 @@ impl Connection {
         let Some(session) = taken.get() else {
             return;
         };
-        self.entry.0.set_session(None);
         if matches!(
             self.requester.login().socket().and_then(|socket| socket.closed()),
             Some(BrokerError::ClientGone)
@@ -473,6 +475,8 @@ impl Connection {
             #[expect(clippy::let_underscore_must_use, reason = "the ticker deletes them later")]
             let _ = self.finish_auto_deletes(&queues).await;
         }
+        // Until here, a node that is cut off must not let the client believe in its last settlements.
+        self.entry.0.set_session(None);
     }
 
     fn look<T>(&self, look: impl FnOnce(&StateMachine) -> T) -> T {

@@ -277,6 +277,10 @@ fn command(command: &Command, reply: Option<&Reply>, state: &StateMachine) -> (&
         Command::Get { session, queue, .. } => {
             ("get", object! { session: text(session.0), queue: text(queue) })
         }
+        Command::GetDeferred { session, queue, .. } => (
+            "get-deferred",
+            object! { session: text(session.0), queue: text(queue) },
+        ),
         Command::NodeUp { node, incarnation } => ("node-up", of_node(node, incarnation)),
         Command::NodeDown { node, incarnation } => ("node-down", of_node(node, incarnation)),
         Command::NodeSilent { node, incarnation } => ("node-silent", of_node(node, incarnation)),
@@ -465,6 +469,7 @@ fn settlement(asked: &Settlement, result: Option<&Result<Settled, Rejection>>) -
         Verdict::Ack => ("ack", None),
         Verdict::Nack { delay, .. } => ("nack", *delay),
         Verdict::Release => ("release", None),
+        Verdict::Return { delay, .. } => ("return", *delay),
         Verdict::DeadLetter { .. } | Verdict::Reject { .. } => ("dead-letter", None),
         Verdict::Extend { lease } => ("extend", *lease),
         Verdict::Annotate(_) => ("annotate", None),

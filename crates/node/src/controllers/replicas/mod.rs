@@ -34,7 +34,7 @@ use tracing::Instrument as _;
 
 use crate::common::audit::Audit;
 use crate::common::config::Config;
-use crate::common::content::{AmqpRouting, Content};
+use crate::common::content::ReadAmqpRouting;
 use crate::common::task::Task;
 use crate::common::wait;
 use crate::controllers::dead_letters::DeadLetterRouter;
@@ -63,7 +63,7 @@ pub(crate) struct Replicas {
     node_down_after: Duration,
     leader_return_after: Duration,
     audit: Audit,
-    amqp_routing: fn(&Content) -> AmqpRouting,
+    amqp_routing: ReadAmqpRouting,
     has_resources: bool,
     /// See [`copies`].
     copies: BTreeSet<Dir>,

@@ -200,6 +200,7 @@ fn is_plain(publish: &Publish, contents: &[Bytes]) -> bool {
         return false;
     };
     let NewMessage {
+        is_lowest: _,
         delay,
         deliver_at,
         ttl,

@@ -1,9 +1,10 @@
 //! Leases one message to a session without a consumer, as AMQP's `basic.get` does.
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_core::command::Command;
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, QueueName, ShardId};
+use quorate_core::ids::{ConsumerId, Millis, QueueName, ShardId};
 use quorate_core::outcome::Reply;
 
 use super::Session;
@@ -31,6 +32,37 @@ impl Session {
         let shard = requester.choose_partition(queue, &shards, None).await?;
         // First, so that the registry notices a client that leaves while this waits for a shard without a leader.
         on_group(shard);
+        Self::get_in(session, requester, shard, get).await
+    }
+
+    /// Leases the first deferred message with one of these tokens, from any partition.
+    pub(crate) async fn get_deferred(
+        session: &Mutex<Self>,
+        requester: &Requester,
+        queue: &QueueName,
+        (tokens, lease): (&[Bytes], Option<Millis>),
+    ) -> Result<Option<Leased>, BrokerError> {
+        let get = Command::GetDeferred {
+            session: session.lock().id(),
+            queue: queue.clone(),
+            tokens: tokens.to_vec(),
+            lease,
+        };
+        requester.check_before_forwarding(&get).await?;
+        for shard in requester.groups().groups_of(queue).await.iter() {
+            if let Some(leased) = Self::get_in(session, requester, *shard, get.clone()).await? {
+                return Ok(Some(leased));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn get_in(
+        session: &Mutex<Self>,
+        requester: &Requester,
+        shard: ShardId,
+        get: Command,
+    ) -> Result<Option<Leased>, BrokerError> {
         Self::attach_in(session, shard).await?;
         match requester.propose_in(shard, None, get, Vec::new()).await {
             Ok((_, Reply::Leased(mut leased))) => Ok(leased.pop()),

@@ -1,6 +1,6 @@
 //! The property filters and SQL filters of stream consumers.
 //!
-//! They are the subset of "AMQP Filter Expressions Version 1.0" that RabbitMQ 4.2 implements, with RabbitMQ's
+//! They are the subset of "AMQP Filter Expressions Version 1.0" that RabbitMQ 4.4 implements, with RabbitMQ's
 //! limits and results. RabbitMQ ignores an invalid filter; here it is an error. Evaluation cannot fail, and
 //! its only input besides the message is the system clock, for `UTC()`.
 

@@ -135,7 +135,7 @@ impl Model {
         }
         let too_small = |target: &QueueId| {
             let most = self.queues[self.by_id(*target)].settings.bytes_max;
-            most > 0 && u64::from(message.bytes) > most
+            most > 0 && message.size() > most
         };
         if targets.iter().any(too_small) {
             return Fate::WaitsAlone;
@@ -144,7 +144,7 @@ impl Model {
             let promised = self.promised.iter().filter(|(promised, ..)| promised == target);
             let growth = match reason == DeadReason::Expired && self.replaces(*target) {
                 true => self.growth_by_letter(*target, &message),
-                false => (1, u64::from(message.bytes)),
+                false => (1, message.size()),
             };
             let (count, bytes) =
                 promised.fold(growth, |sum, (_, count, bytes)| (sum.0 + count, sum.1 + bytes));
@@ -206,7 +206,7 @@ impl Model {
             deaths: [&message.deaths[..], &[message.queue]].concat(),
             ..message
         };
-        let bytes = u64::from(letter.bytes);
+        let bytes = letter.size();
         for target in targets {
             self.promised.push((*target, 1, bytes));
         }

@@ -7,6 +7,7 @@
 mod browse;
 mod dead_letter;
 mod dedup;
+mod deferral;
 mod link_credit;
 mod newest;
 mod operate;
@@ -40,6 +41,7 @@ use unread::Kept;
 
 const SESSION_GRACE: u64 = 10_000;
 const BACKOFF_INITIAL: Millis = Millis(6_000);
+const RETURN_YIELD: u64 = 1_000;
 const CLIENT_TTL: u64 = 600_000;
 const CLIENT_SWEEP: u64 = 10_000;
 const ANNOTATIONS_BYTES: usize = 16_384;
@@ -99,6 +101,7 @@ pub(crate) struct Message {
     id: MessageId,
     bytes: u32,
     priority: u8,
+    is_lowest: bool,
     group: String,
     failures: u32,
     suspect: Option<poison::Suspect>,
@@ -150,13 +153,21 @@ impl Message {
     /// Random logs have few keys, so only the limit on bytes applies.
     fn annotate(&mut self, new: &Annotations) {
         self.annotations.extend(new.clone());
-        let bytes = self
-            .annotations
-            .iter()
-            .map(|(key, value)| key.len() + value.len());
-        if bytes.sum::<usize>() > ANNOTATIONS_BYTES {
+        if self.annotation_bytes() > ANNOTATIONS_BYTES {
             self.annotations.clone_from(new);
         }
+        self.kept = Kept::Nothing;
+    }
+
+    fn annotation_bytes(&self) -> usize {
+        (self.annotations.iter())
+            .map(|(key, value)| key.len() + value.len())
+            .sum()
+    }
+
+    /// What it counts toward a limit on bytes.
+    fn size(&self) -> u64 {
+        u64::from(self.bytes) + self.annotation_bytes() as u64
     }
 }
 
@@ -307,7 +318,7 @@ impl Model {
                     counts.dead_letter_backlog += u64::from(backlog);
                 }
             }
-            counts.bytes += u64::from(message.bytes);
+            counts.bytes += message.size();
         }
         counts.consumers = self.consumers.iter().filter(|c| c.queue == queue.id).count() as u64;
         counts.published = queue.entered;
@@ -396,7 +407,14 @@ impl Model {
                         self.return_link_credit(grant);
                         self.pass_on(queue, holder);
                         self.time_out_holder(i);
-                        self.fail(i, "lease expired", None);
+                        let is_get = holder.is_some_and(|(_, consumer)| consumer == ConsumerId::GET);
+                        match is_get && self.queues[self.by_id(queue)].settings.count_only_failures {
+                            true => self.put_back(
+                                i,
+                                self.surplus_returns(i).map_or(0, |n| RETURN_YIELD << n.min(12)),
+                            ),
+                            false => self.fail(i, "lease expired", None),
+                        }
                     }
                     State::Delayed(_) if self.messages[i].expires_at > self.now => {
                         self.messages[i].state = State::Ready;
@@ -531,6 +549,12 @@ impl Model {
                 consumer,
                 queue,
             } => self.get(*session, *consumer, queue),
+            Command::GetDeferred {
+                session,
+                queue,
+                tokens,
+                lease,
+            } => self.get_deferred(*session, queue, tokens, *lease),
             Command::ChangeSchedule { name, change } => self.change_schedule(name, change, first, contents),
             Command::Settle { settlements } => {
                 if settlements.is_empty() {
@@ -793,6 +817,7 @@ impl Model {
             },
             bytes,
             priority: message.priority,
+            is_lowest: message.is_lowest,
             group: group(message).to_owned(),
             failures: 0,
             suspect: None,
@@ -862,7 +887,7 @@ impl Model {
             .filter(|(i, m)| m.queue == queue && stays(m) && !gone.contains(i))
             .map(|(_, m)| m)
             .collect();
-        let held_bytes: u64 = held.iter().map(|m| u64::from(m.bytes)).sum();
+        let held_bytes: u64 = held.iter().map(|m| m.size()).sum();
         (settings.length_max == 0 || count == 0 || held.len() as u64 + count <= settings.length_max)
             && (settings.bytes_max == 0 || count + bytes == 0 || held_bytes + bytes <= settings.bytes_max)
     }
@@ -879,7 +904,7 @@ impl Model {
                 .iter()
                 .filter(|m| m.queue == queue && !matches!(m.state, State::Dead { .. }));
             let held = live.clone().count() as u64;
-            let held_bytes: u64 = live.map(|m| u64::from(m.bytes)).sum();
+            let held_bytes: u64 = live.map(Message::size).sum();
             let full = (settings.length_max > 0 && held + count > settings.length_max)
                 || (settings.bytes_max > 0 && held_bytes + bytes > settings.bytes_max);
             let head = self.first_droppable(queue);
@@ -909,6 +934,27 @@ impl Model {
             |delay| delay.0,
         );
         self.put_back(i, delay);
+    }
+
+    /// A return uses no attempt. After as many as the queue allows attempts, other messages go first.
+    fn take_back(&mut self, i: usize, delay: Option<Millis>) {
+        let message = &self.messages[i];
+        let settings = &self.queues[self.by_id(message.queue)].settings;
+        let mut delay = delay.map_or_else(|| backoff(settings, message.id, message.grants), |delay| delay.0);
+        if self.surplus_returns(i).is_some() {
+            delay = delay.max(RETURN_YIELD);
+        }
+        self.put_back(i, delay);
+    }
+
+    fn surplus_returns(&self, i: usize) -> Option<u32> {
+        let message = &self.messages[i];
+        let settings = &self.queues[self.by_id(message.queue)].settings;
+        if settings.deliveries_max == 0 || settings.single_active_consumer {
+            return None;
+        }
+        self.first_ready(message.queue)?;
+        (message.grants.saturating_sub(message.failures)).checked_sub(settings.deliveries_max)
     }
 
     fn put_back(&mut self, i: usize, delay: u64) {
@@ -1197,6 +1243,7 @@ impl Model {
             Verdict::Ack => self.drop_message(i, RemovalReason::Acked),
             Verdict::Nack { delay, reason } => self.fail(i, reason, *delay),
             Verdict::Release => self.put_back(i, 0),
+            Verdict::Return { delay, .. } => self.take_back(i, *delay),
             Verdict::DeadLetter { reason } | Verdict::Reject { reason } => {
                 self.messages[i].failed(reason);
                 self.dead_letter(i, DeadReason::Rejected, &[]);

@@ -175,7 +175,7 @@ impl Model {
             self.transfer(i, &target, free)?;
             return Ok(target_id);
         }
-        let bytes = u64::from(message.bytes);
+        let bytes = message.size();
         self.ensure_capacity(message.queue, bytes)?;
         self.evict_to_fit(message.queue, 1, bytes, &[]);
         let i = self.find(message.queue, message.position);
@@ -218,7 +218,7 @@ impl Model {
     fn transfer(&mut self, i: usize, to: &QueueName, moved: Message) -> Result<(), Rejection> {
         let target = self.queues[self.queue(to)?].id;
         let live = !matches!(moved.state, State::Dead { .. });
-        let bytes = u64::from(moved.bytes);
+        let bytes = moved.size();
         if live {
             self.ensure_capacity(target, bytes)?;
         }
@@ -253,7 +253,7 @@ impl Model {
         let live = self
             .in_queue(queue)
             .filter(|(_, message)| !matches!(message.state, State::Dead { .. }));
-        let sizes = Vec::from_iter(live.map(|(_, message)| u64::from(message.bytes)));
+        let sizes = Vec::from_iter(live.map(|(_, message)| message.size()));
         let evicts = (1..=sizes.len() as u64).contains(&settings.length_max)
             || (1..sizes.iter().sum::<u64>() + bytes).contains(&settings.bytes_max);
         if self.fits(queue, 1, bytes) && !evicts {

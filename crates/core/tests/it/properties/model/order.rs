@@ -47,7 +47,18 @@ fn stride(settings: &Settings, group: &str) -> u64 {
 }
 
 fn rank(message: &Message, settings: &Settings) -> u64 {
-    let below = 9 - u64::from(message.priority);
+    if settings.strict_priorities && settings.priority_max == 0 {
+        let priority = match message.priority {
+            0 if !message.is_lowest => 4,
+            given => given,
+        };
+        return if message.grants > 0 {
+            0
+        } else {
+            32 - u64::from(priority)
+        };
+    }
+    let below = u64::from(settings.priority_max.saturating_sub(message.priority));
     match settings.priority_ageing.0 {
         0 => below,
         ageing => message.turn_published_at + below * ageing,

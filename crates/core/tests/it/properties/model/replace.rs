@@ -57,7 +57,7 @@ impl Model {
         let takes_room =
             |m: &&Message| matches!(m.state, State::Delayed(_)) || m.state == State::Ready && rejects;
         let old = (self.messages.iter()).filter(|m| m.queue == queue && m.key() == Some(key));
-        old.filter(takes_room).map(|m| u64::from(m.bytes)).collect()
+        old.filter(takes_room).map(Message::size).collect()
     }
 
     /// The messages and bytes by which a dead letter makes a queue grow in which it replaces.
@@ -67,7 +67,7 @@ impl Model {
             true => (0, 0),
             false => (
                 freed.is_empty().into(),
-                u64::from(letter.bytes).saturating_sub(freed.iter().sum()),
+                letter.size().saturating_sub(freed.iter().sum()),
             ),
         }
     }
@@ -123,7 +123,7 @@ impl Model {
             self.remember_removal(&new, RemovalReason::Deleted);
             return newest;
         }
-        self.evict_to_fit(queue, 1, new.bytes.into(), evicting);
+        self.evict_to_fit(queue, 1, new.size(), evicting);
         self.entering = None;
 
         let q = self.by_id(queue);
@@ -143,7 +143,8 @@ impl Model {
             }
         }
         let is_alike = |old: &&Message| {
-            (old.state, old.priority, &old.group) == (State::Ready, new.priority, &new.group)
+            (old.state, old.priority, old.is_lowest, &old.group)
+                == (State::Ready, new.priority, new.is_lowest, &new.group)
         };
         new.position = self.queues[q].entered;
         self.queues[q].entered += 1;

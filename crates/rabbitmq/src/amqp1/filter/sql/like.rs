@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-/// A parsed pattern. The variants differ on binaries and on line feeds, as they do in RabbitMQ.
+/// A parsed pattern. The variants differ on binaries, as they do in RabbitMQ.
 #[derive(Debug)]
 pub(in super::super) enum Pattern {
     /// A pattern without wildcards.
@@ -65,11 +65,7 @@ impl Pattern {
                 .is_some_and(|rest| rest.ends_with(suffix.as_bytes())),
             Self::General(automaton) => {
                 // Discarded: a binary that is not UTF-8 has no characters, so the result is unknown.
-                let text = str::from_utf8(value).ok()?;
-                // RabbitMQ uses a regular expression whose wildcards exclude line feeds, and whose end anchor
-                // allows one final line feed.
-                let line = text.strip_suffix('\n').unwrap_or(text);
-                !line.contains('\n') && automaton.accepts(line)
+                automaton.accepts(str::from_utf8(value).ok()?)
             }
         })
     }
