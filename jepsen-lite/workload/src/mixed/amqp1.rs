@@ -33,11 +33,14 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::link::{Channels, Event, HEARTBEAT_SECONDS, KEY_HEADER, Link, Request, connect_with, headers};
-use super::{Mixed, PAUSE};
+use super::plan::STREAM;
+use super::{Feature, Mixed, PAUSE};
 use crate::participant::Participant;
 
 /// Stands for an unlimited prefetch. It is more than the gateway asks the broker for at a time.
 const CREDIT_MAX: u32 = 1_000;
+/// All deferred messages share it, so that the claims of several workers race.
+const DEFERRAL_TOKEN: &str = "later";
 
 /// The task that owns the socket.
 struct Driver {
@@ -295,6 +298,7 @@ impl Driver {
 
     /// After the load, a consumer sends a flow only when it has used credit, so that no flow hides credit that the broker has lost.
     fn renew_credit(&mut self, channel: u16, is_tick: bool) {
+        let may_claim = (self.channels.sources.get(&channel)).is_some_and(|source| source.queue != STREAM);
         let Some(LinkEnd {
             link,
             purpose: Purpose::Consuming(consumer),
@@ -310,7 +314,14 @@ impl Driver {
         let waits = consumer.is_late && is_under_load && (credit > 0 || !is_tick);
         if credit < wanted && !waits && !(consumer.is_draining && credit > 0) {
             consumer.is_draining = is_under_load && self.rng.random_bool(0.15);
-            self.connection.flow(*link, wanted, consumer.is_draining);
+            match is_under_load
+                && !consumer.is_draining
+                && may_claim
+                && self.mixed.uses(Feature::Deferrals, 0.2, &mut self.rng)
+            {
+                true => self.connection.claim(*link, wanted, DEFERRAL_TOKEN),
+                false => self.connection.flow(*link, wanted, consumer.is_draining),
+            }
         }
     }
 
@@ -344,7 +355,11 @@ impl Driver {
     }
 
     fn modified(&mut self, has_failed: bool, is_undeliverable: bool) -> DeliveryState {
-        let annotations = Fields::from_iter([("x-opt-note".into(), "modified".into())]);
+        let annotation = match self.mixed.has(Feature::Deferrals) {
+            true => ("x-opt-deferral-token".into(), DEFERRAL_TOKEN.into()),
+            false => ("x-opt-note".into(), "modified".into()),
+        };
+        let annotations = Fields::from_iter([annotation]);
         DeliveryState::Modified(Modified {
             delivery_failed: Some(has_failed),
             undeliverable_here: Some(is_undeliverable),

@@ -119,6 +119,8 @@ features! {
     Republishes "republishes",
     /// Resets of the stored offset that readers share.
     ReaderResets "reader_resets",
+    /// Workers of AMQP 1.0 that return messages with a token, and claim those while they wait for their retry.
+    Deferrals "deferrals",
 }
 
 impl Feature {
@@ -170,6 +172,9 @@ pub(super) const ROWS: &[Row] = &[
     row(Feature::Retries, r#"{"x-delivery-limit":2}"#, r#"{"max_deliveries":3}"#, None),
     row(Feature::Retries, r#"{"x-retry-backoff":50,"x-retry-backoff-max":400}"#, r#"{"backoff_initial_ms":50,"backoff_max_ms":400}"#, None),
     row(Feature::Retries, r#"{"x-delayed-retry-type":"all","x-delayed-retry-min":50,"x-delayed-retry-max":300}"#, NONE, None),
+    row(Feature::Retries, NONE, r#"{"count_only_failures":true,"max_deliveries":3}"#, None),
+    row(Feature::Deferrals, r#"{"x-delayed-retry-type":"all","x-delayed-retry-min":400}"#, NONE, None),
+    row(Feature::Priorities, NONE, r#"{"strict_priorities":true,"max_priority":0}"#, None),
     row(Feature::Priorities, r#"{"x-max-priority":5}"#, r#"{"max_priority":5}"#, None),
     row(Feature::Priorities, r#"{"x-queue-type":"quorum"}"#, NONE, None),
     row(Feature::Priorities, NONE, r#"{"priority_ageing_ms":200}"#, None),
