@@ -1,4 +1,4 @@
-"""Quorate's own features over AMQP 1.0, and those of releases after RabbitMQ 4.2."""
+"""Quorate's own features over AMQP 1.0, and those that RabbitMQ 4.2 lacks."""
 
 import time
 

@@ -41,14 +41,13 @@ ALLOWED = (
         "They behave like classic queues in these points: length limits, `reject-publish-dlx`, channel "
         "prefetch, the order of requeued messages, exclusive consumers, consumer counts, and `redelivered` "
         "on dead letters. Among single active consumers of equal priority, they also choose as classic "
-        "queues do.<br>The two priorities take turns, and a purge does not restart those turns.<br>If a "
+        "queues do.<br>They accept `x-max-priority`.<br>If a "
         "consumer displaces the single active one and then leaves, the displaced one continues at once.",
         [
             matchers.exclusive_consumer_of_quorum_queue,
             matchers.quorum_queue_over_its_limit,
             matchers.requeued_to_quorum_queue,
             matchers.channel_prefetch_of_quorum_queue,
-            matchers.priorities_after_purge,
             matchers.active_consumer_of_quorum_queue,
         ],
         [matchers.consumers_of_quorum_queue, matchers.dead_letter_in_quorum_queue],
@@ -90,18 +89,32 @@ ALLOWED = (
     ),
     Row(
         "`x-delivery-limit`",
-        "There is no default, and 1,000 or more is no limit. Without a dead-letter exchange, a message past "
-        "it stays for `quorate redrive`. With a limit, a message whose connections keep breaking is "
-        "[isolated](semantics.md#broken-connections). Every durable queue sets `x-delivery-count`.",
+        "1,000 or more is no limit. Without a dead-letter exchange, a message past it stays for "
+        "`quorate redrive`. With a limit, a message whose connections keep breaking is "
+        "[isolated](semantics.md#broken-connections), and one that keeps being returned "
+        "[lets others pass](#delivery-limits). Every durable queue sets the headers of a redelivery.",
         [matchers.isolated],
         [matchers.delivery_count_of_classic_queue],
     ),
     Row(
         "`x-consumer-timeout`",
-        "There is no default without `--amqp-consumer-timeout`. When it passes, the message is delivered "
-        "again, the channel stays open, and a late ack is ignored, except that it refuses a transaction. "
-        "The consumer gets nothing more until it settles a delivery, and after `basic.recover` it may wait "
-        "up to 10 s longer.",
+        "There is no default without `--amqp-consumer-timeout`. A late ack is ignored, except that it "
+        "refuses a transaction. The consumer gets no `basic.cancel`. It gets nothing more until it settles "
+        "a delivery, and after `basic.recover` it may wait up to 10 s longer.",
+    ),
+    Row(
+        "Delayed messages",
+        "They do not count toward `x-max-length`, their TTL begins when they are due, and they then keep "
+        "their priority.",
+    ),
+    Row(
+        "Classic queues",
+        "They honour `x-opt-delivery-time`, consumer timeouts, delivery limits and `x-delayed-retry-*` too.",
+    ),
+    Row(
+        "Features that RabbitMQ has removed",
+        "Transient queues that are not exclusive, such as Celery's, `x-queue-master-locator`, "
+        "`x-queue-version: 1`, a binding key with three `#`, and a prefetch for a whole channel all work.",
     ),
     Row(
         "Dead letters",
@@ -170,6 +183,26 @@ ALLOWED = (
 )
 
 
+# The rules in which Quorate follows RabbitMQ 4.4, and differs from the 4.2 that the test runs.
+CHANGED = (
+    Row(
+        "Delivery limit",
+        "`basic.nack` and `basic.recover` do not count in a quorum queue.",
+        [matchers.returned_past_the_limit],
+    ),
+    Row(
+        "Headers of a redelivery",
+        "`x-acquired-count` counts the deliveries, and `x-delivery-count` only the failures.",
+        ignores=[matchers.acquired_count, matchers.delivery_count_after_return],
+    ),
+    Row(
+        "Priorities",
+        "A quorum queue has 32 strict ones.",
+        [matchers.strict_priorities],
+    ),
+)
+
+
 # By their numbers in the list of docs/scaling.md. Without a placement, no error has these texts.
 PLACED = (
     Row("Placed queues, 2", "", [matchers.refused_with("cannot span partitions or placements")]),
@@ -180,12 +213,12 @@ PLACED = (
 
 def explaining(difference: Difference) -> Row | None:
     # Bursts avoid the deliberate differences, and a matcher would see only the last of their steps.
-    rows = () if difference.step.burst else (*PLACED, *ALLOWED)
+    rows = () if difference.step.burst else (*PLACED, *ALLOWED, *CHANGED)
     return next((row for row in rows if any(matcher(difference) for matcher in row.explains)), None)
 
 
 def without_ignored(difference: Difference) -> Difference:
-    ignores = [matcher for row in ALLOWED for matcher in row.ignores]
+    ignores = [matcher for row in (*ALLOWED, *CHANGED) for matcher in row.ignores]
     paths = [path for path in difference.paths if not any(matcher(difference, path) for matcher in ignores)]
     return replace(difference, paths=paths)
 

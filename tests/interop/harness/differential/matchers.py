@@ -104,11 +104,27 @@ def get_before_channel_prefetch(case: Difference) -> bool:
     return has_cause and _only_messages_differ(case) and len(_bodies(case.ours)) > len(_bodies(case.theirs))
 
 
-def priorities_after_purge(case: Difference) -> bool:
-    has_cause = case.steps("queue.purge") and any("priority" in step.properties for step in case.program)
+def strict_priorities(case: Difference) -> bool:
+    has_cause = any("priority" in step.properties for step in case.program)
     # A length limit drops the message whose turn it is.
     has_effect = _only_order_differs(case) or (_has_length_limit(case) and _only_messages_differ(case))
-    return bool(has_cause) and _has_quorum_queue(case) and has_effect
+    return has_cause and _has_quorum_queue(case) and has_effect
+
+
+def returned_past_the_limit(case: Difference) -> bool:
+    is_limited = any(isinstance(limit, int) and limit >= 0 for limit in _numbers(case, "x-delivery-limit"))
+    return is_limited and _has_quorum_queue(case) and _has_return(case) and _only_messages_differ(case)
+
+
+def acquired_count(case: Difference, path: Path) -> bool:
+    is_redelivered = bool(case.ours.get((*path[:4], "redelivered")))
+    return path[-1] == "x-acquired-count" and path not in case.theirs and is_redelivered
+
+
+def delivery_count_after_return(case: Difference, path: Path) -> bool:
+    if path[-1] != "x-delivery-count" or not _has_quorum_queue(case) or not _has_return(case):
+        return False
+    return bool(case.theirs.get(path) == case.ours.get((*path[:-1], "x-acquired-count")))
 
 
 def active_consumer_of_quorum_queue(case: Difference) -> bool:
@@ -399,6 +415,11 @@ def _is_from_stream(facts: Facts, path: Path) -> bool:
 
 def _has_quorum_queue(case: Difference) -> bool:
     return "quorum" in case.declared("x-queue-type")
+
+
+def _has_return(case: Difference) -> bool:
+    is_nacked = any(step.fields.get("requeue") for step in case.steps("basic.nack"))
+    return is_nacked or bool(case.steps("basic.recover"))
 
 
 def _has_length_limit(case: Difference) -> bool:
