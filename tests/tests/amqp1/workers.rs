@@ -123,7 +123,7 @@ async fn a_consumer_that_has_timed_out_gets_nothing_until_it_settles() -> Result
     let timeout = Fields::from_iter([("x-consumer-timeout".into(), Value::Long(300))]);
     let address = queue_address(QUEUE);
     let link = (hung.attach(Role::Receiver, &address, |attach| {
-        attach.properties = Some(timeout)
+        attach.properties = Some(timeout);
     }))
     .await?;
     hung.flow(link, 100, false);

@@ -8,7 +8,7 @@ use quorate_node::types::{
 };
 use quorate_proto::v1;
 use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
-use quorate_rabbitmq::message::{json_of_browsed, readable_body};
+use quorate_rabbitmq::message::json_of_browsed;
 
 use super::{at, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name, state};
 use crate::error::invalid;
@@ -162,7 +162,6 @@ pub(crate) fn message_info(browsed: BrowsedMessage, offset: WallOffset) -> v1::M
         ..
     } = browsed;
     let content = content.unwrap_or_default();
-    let body = readable_body(&content);
     let (reason, since) = view.dead.unzip();
     v1::MessageInfo {
         message_id: view.id.to_string(),
@@ -186,7 +185,7 @@ pub(crate) fn message_info(browsed: BrowsedMessage, offset: WallOffset) -> v1::M
         dead_letter_backlog: view.backlog,
         dead_letter: view.dead_letter.map(|dead| dead_letter(dead, offset)),
         redrive: view.redrive.unwrap_or_default(),
-        body,
+        body: content.body,
         headers: content.headers,
         exchange: content.exchange,
         routing_key: content.routing_key,

@@ -10,7 +10,7 @@
 //! | `envelope` | the stored sections of a message |
 //! | `inbound` | splits and converts a published message |
 //! | `outbound` | the sections of a delivery |
-//! | `readable` | a message as people are shown it |
+//! | `own_properties` | a message as people are shown it |
 //! | `disposition` | the outcomes of consumers |
 //! | `address` | the addresses of sources and targets |
 //! | `filter` | property filters and SQL filters |
@@ -21,7 +21,7 @@ mod envelope;
 pub mod filter;
 mod inbound;
 mod outbound;
-mod readable;
+mod own_properties;
 mod scan;
 mod value;
 
@@ -29,7 +29,7 @@ pub use self::disposition::{Details, Disposition, Outcome, TOKEN_BYTES_MAX, defe
 pub(crate) use self::inbound::fits_frame;
 pub use self::inbound::{Message, SECTIONS_BYTES_MAX, Sections};
 pub use self::outbound::Encoded;
-pub(crate) use self::readable::{OWN_PROPERTIES, own_properties, plain_body};
+pub(crate) use self::own_properties::own_properties;
 pub use self::scan::{Item, Malformed};
 pub(crate) use self::value::header_of_annotation;
 pub use self::value::{from_table, make_encodable, text, to_table};

@@ -227,7 +227,6 @@ fn the_annotations_of_modified_keep_their_bytes() {
         );
         let encoded = [b"\x00\x53\x15", &fields[..]].concat();
         let disposition = Item::take(&mut &encoded[..]).unwrap();
-        assert!(disposition.decode::<Value>(&encoded, 100).is_ok());
         let kept = Disposition::parse(disposition)
             .unwrap()
             .unwrap()

@@ -21,8 +21,7 @@ use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 
 pub use self::json::{check_headers, from_json, to_json};
 pub use self::native::{
-    has_field, json_of_browsed, json_of_delivery, json_of_stream_message, readable_body, set_content_type,
-    set_properties,
+    has_field, json_of_browsed, json_of_delivery, json_of_stream_message, set_content_type, set_properties,
 };
 pub(crate) use self::properties::{
     DELAY, PERSISTENT, added_headers, basic_properties, details_of_letter, redelivery_counts,

@@ -2,7 +2,6 @@
 
 use std::mem::take;
 
-use bytes::Bytes;
 use quorate_node::Broker;
 use quorate_node::broker::{BrowsedMessage, Publication, StreamMessage};
 use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
@@ -14,7 +13,7 @@ use super::json::NAMES;
 use super::properties::{of_native, outbound_from, outbound_of_stream};
 use super::property_list::{Property, PropertyList};
 use super::{Error, Inbound, Result, check_headers, from_json, inbound, to_json};
-use crate::amqp1::{OWN_PROPERTIES, own_properties, plain_body};
+use crate::amqp1::own_properties;
 use crate::arguments::PROPERTY_PREFIX;
 use crate::table::{field, field_table, text};
 
@@ -62,16 +61,7 @@ pub fn json_of_stream_message(queue: &QueueName, message: &StreamMessage) -> Str
     if message.content.amqp_properties.is_empty() && message.details.letter.is_none() {
         return String::new();
     }
-    json_text(
-        &outbound_of_stream(queue, message.clone()).properties,
-        &message.content,
-    )
-}
-
-/// The body that a browse shows: that of a message of AMQP 1.0 without its encoding.
-#[must_use]
-pub fn readable_body(content: &Content) -> Bytes {
-    plain_body(content).unwrap_or_else(|| content.body.clone())
+    json_text(&outbound_of_stream(queue, message.clone()).properties)
 }
 
 fn json(
@@ -85,15 +75,11 @@ fn json(
         return String::new();
     }
     let (_, _, properties) = outbound_from(queue, dead_letter, redelivered, content, details);
-    json_text(&properties, content)
+    json_text(&properties)
 }
 
-fn json_text(properties: &[u8], content: &Content) -> String {
-    to_json(properties).map_or_default(|mut properties| {
-        let own = own_properties(content).into_iter();
-        properties.extend(own.map(|(name, value)| (name.to_owned(), value)));
-        Value::from(properties).to_string()
-    })
+fn json_text(properties: &[u8]) -> String {
+    to_json(properties).map_or_default(|properties| Value::from(properties).to_string())
 }
 
 /// Whether a header, the `message_id`, the `correlation_id` or a property that only AMQP 1.0 has, has this value, and this name if one is given.
@@ -118,8 +104,6 @@ pub fn set_properties(
     message: &mut Publication,
     mut properties: Map<String, Value>,
 ) -> Result<()> {
-    // A message that was read back may have them, and only AMQP 1.0 can publish them.
-    properties.retain(|name, _| OWN_PROPERTIES.iter().all(|(_, own)| own != name));
     if let Some(name) = properties.keys().find(|name| !NAMES.contains(&name.as_str())) {
         let known = NAMES.join(", ");
         return Err(Error::Invalid(format!("{name:?} is not one of {known}")));

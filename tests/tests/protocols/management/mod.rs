@@ -23,7 +23,8 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
         .await?;
     nodes.http(0, "POST /api/v1/queues/eu%2Fjobs/lease", "").await?;
 
-    let lengths = json!({ "messages": 3, "messages_ready": 2, "messages_unacknowledged": 1 });
+    let lengths =
+        json!({ "messages": 4, "messages_ready": 2, "messages_unacknowledged": 1, "messages_delayed": 1 });
     for node in 0..3 {
         let get = async |path: &str| nodes.http(node, &format!("GET /api/{path}"), "").await;
         let queue = get("queues/%2F/eu%2Fjobs?lengths_age=60").await?.json;
@@ -36,7 +37,7 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
             "{queue}"
         );
         assert_eq!((&queue["consumers"], &queue["vhost"]), (&json!(0), &json!("/")));
-        let listed = json!([{ "name": "eu/jobs", "messages": 3 }]);
+        let listed = json!([{ "name": "eu/jobs", "messages": 4 }]);
         assert_eq!(get("queues/%2f?columns=name,messages").await?.json, listed);
         assert_eq!(get("queues").await?.json.as_array().map(Vec::len), Some(2));
         assert_eq!(

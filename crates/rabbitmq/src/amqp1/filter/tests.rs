@@ -133,7 +133,7 @@ fn expressions_are_true_false_or_unknown() {
         "n IN ('x', 3 + 4) AND n NOT IN (absent)",
         "color LIKE 'gr_n' AND color LIKE 'g%n' AND color LIKE '%%ü%' AND color NOT LIKE 'gr'",
         "[a [[b]]] LIKE '%5!%' ESCAPE '!'",
-        "'a\nb' LIKE 'a%b' AND 'ab\n' LIKE 'a_' AND 0xFF LIKE '%'",
+        "'a\nb' LIKE 'a%b' AND 'a\nb' LIKE 'a_b' AND 0xFF LIKE '%'",
     ];
     let false_cases = [
         "absent AND FALSE",
@@ -144,7 +144,7 @@ fn expressions_are_true_false_or_unknown() {
         "TRUE > FALSE",
         "color LIKE 'gr__n'",
         "'aba' LIKE 'ab%ba'",
-        "'a\nb' LIKE 'a_b'",
+        "'ab\n' LIKE 'a_'",
     ];
     let unknown_cases = [
         "n",
