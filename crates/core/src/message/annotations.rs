@@ -112,6 +112,8 @@ impl StateMachine {
         let record = queue.records.get_mut(position).expect("the caller saw it");
         let before = Tally::of(record);
         let mut annotations = record.extra_mut().annotations.take().unwrap_or_default();
+        // The change may leave none.
+        record.extra_mut().annotation_bytes = 0;
         change(Arc::make_mut(&mut annotations));
         record.set_annotations(annotations, rules);
         let (after, tally) = (Tally::of(record), queue.tallies.of_mut(&record.state));
