@@ -42,8 +42,8 @@ impl StateMachine {
             self.end_delay(id, position);
             let (queue, record) = (self.existing_queue(id), self.record(id, position));
             let is_ordered = record.group != 0 || queue.head.settings.single_active_consumer;
-            let is_special = record.is_duplicate_in_transit() || queue.isolated.contains(&position);
-            if queue.may_deliver() && !is_ordered && !is_special && !self.is_expired(id, position, record) {
+            let is_held_back = record.is_duplicate_in_transit() || queue.isolated.contains(&position);
+            if queue.may_deliver() && !is_ordered && !is_held_back && !self.is_expired(id, position, record) {
                 let leased = self.grant(id, position, holder, lease.or(Some(SESSION_LEASE)));
                 return Ok(Reply::Leased(vec![leased]));
             }
@@ -52,7 +52,7 @@ impl StateMachine {
     }
 
     /// The positions of the first messages with these tokens, as many as there may be tokens.
-    fn deferred_under(&self, queue: QueueId, tokens: &[Bytes]) -> Vec<u64> {
+    pub(crate) fn deferred_under(&self, queue: QueueId, tokens: &[Bytes]) -> Vec<u64> {
         let deferred = &self.existing_queue(queue).order.deferred;
         let digests = BTreeSet::from_iter(tokens.iter().map(|token| xxh3_128(token)));
         let found = (digests.into_iter()).flat_map(|digest| deferred.range((digest, 0)..=(digest, u64::MAX)));

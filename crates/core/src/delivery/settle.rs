@@ -1,5 +1,7 @@
 //! Ack, nack, release, return, extend, annotate and dead-letter.
 
+use std::collections::BTreeSet;
+
 use quorate_mutants::mutant;
 
 use crate::command::{Settlement, Verdict};
@@ -20,6 +22,9 @@ const ELLIPSIS: &str = " … ";
 /// It is added to the reason of the verdict that follows the annotations.
 const NO_ROOM_NOTE: &str = "long annotations were left out, because of an alarm or a byte quota";
 
+/// The messages that have lost annotations in one command, by queue and position.
+pub(crate) type Shortened = BTreeSet<(QueueId, u64)>;
+
 impl StateMachine {
     /// Each settlement succeeds or is rejected independently.
     pub(crate) fn settle(&mut self, settlements: &[Settlement]) -> Outcome {
@@ -27,27 +32,28 @@ impl StateMachine {
             let problem = format!("1 to {SETTLEMENTS_MAX}, not {}", settlements.len());
             return Err(invalid("settlements", problem));
         }
-        let (mut settled, mut shortened) = (Vec::with_capacity(settlements.len()), None);
+        let (mut settled, mut shortened) = (Vec::with_capacity(settlements.len()), Shortened::new());
         for Settlement { token, verdict } in settlements {
-            let noted = (shortened.take() == Some(*token)).then(|| verdict.clone().noting(NO_ROOM_NOTE));
-            let verdict = noted.as_ref().unwrap_or(verdict);
             let current = self.current(*token);
             let current = current.inspect_err(|_| self.note_late_settlement(*token, verdict));
             settled.push(current.and_then(|(queue, position)| {
                 verdict.check()?;
-                if let Verdict::Annotate(annotations) = verdict
-                    && self.cap_on_annotations(queue, position, annotations).is_some()
-                {
-                    shortened = Some(*token);
-                }
-                Ok(self.carry_out_verdict(queue, position, verdict))
+                Ok(self.carry_out_verdict(queue, position, verdict, &mut shortened))
             }));
         }
         Ok(Reply::Settled(settled))
     }
 
     /// Executes a validated verdict on a current lease.
-    pub(crate) fn carry_out_verdict(&mut self, queue: QueueId, position: u64, verdict: &Verdict) -> Settled {
+    pub(crate) fn carry_out_verdict(
+        &mut self,
+        queue: QueueId,
+        position: u64,
+        verdict: &Verdict,
+        shortened: &mut Shortened,
+    ) -> Settled {
+        let noted = (shortened.contains(&(queue, position))).then(|| verdict.clone().noting(NO_ROOM_NOTE));
+        let verdict = noted.as_ref().unwrap_or(verdict);
         self.note_settlement(queue, position, verdict);
         if self.counts_leases_as_use(queue) {
             self.note_use(queue);
@@ -80,7 +86,11 @@ impl StateMachine {
             Verdict::Extend { lease } => {
                 leased_until = Some(self.extend(queue, position, *lease));
             }
-            Verdict::Annotate(annotations) => self.annotate(queue, position, annotations),
+            Verdict::Annotate(annotations) => {
+                if self.annotate(queue, position, annotations) {
+                    shortened.insert((queue, position));
+                }
+            }
         }
         Settled { leased_until }
     }

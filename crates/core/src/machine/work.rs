@@ -116,6 +116,9 @@ impl StateMachine {
             | Command::ChangeShard(ShardChange::Recovered) => {
                 of_objects(self.queues.len() + self.sessions.by_id.len())
             }
+            Command::GetDeferred { queue, tokens, .. } => {
+                (self.names.get(queue)).map_or(0, |id| of_objects(self.deferred_under(*id, tokens).len()))
+            }
             Command::Operate { messages, .. } => of_objects(messages.len()),
             Command::RouteLetters { letters, .. } => of_objects(letters.len()),
             Command::ChangeShard(ShardChange::RouteLetters(located)) => of_objects(located.letters.len()),
@@ -124,7 +127,6 @@ impl StateMachine {
             // Their size predicts their work, apart from what a limit of the entry bounds.
             Command::Settle { .. }
             | Command::Get { .. }
-            | Command::GetDeferred { .. }
             | Command::CancelConsumer { .. }
             | Command::SetCredit { .. }
             | Command::SetCreditInEpoch { .. }

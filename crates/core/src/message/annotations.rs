@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::delivery::deferral::DEFERRAL_TOKEN;
 use crate::ids::QueueId;
 use crate::legacy::{OldRule, Rules};
 use crate::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_BYTES_MIN, ANNOTATIONS_MAX};
@@ -45,10 +46,10 @@ pub fn annotation_bytes(annotations: &Annotations) -> usize {
         .sum()
 }
 
-/// Keeps the shortest annotations, up to [`ANNOTATIONS_MAX`] and these bytes. Returns the names of the others.
+/// Keeps a deferral token and the shortest annotations, up to [`ANNOTATIONS_MAX`] and these bytes. Returns the names of the others.
 pub fn keep_shortest(annotations: &mut Annotations, bytes_max: usize) -> Vec<String> {
     let mut by_length = Vec::from_iter(std::mem::take(annotations));
-    by_length.sort_by_key(|(key, value)| key.len() + value.len());
+    by_length.sort_by_key(|(key, value)| (key != DEFERRAL_TOKEN, key.len() + value.len()));
     let (mut bytes, mut left_out) = (0, Vec::new());
     for (key, value) in by_length {
         bytes += key.len() + value.len();
@@ -62,42 +63,31 @@ pub fn keep_shortest(annotations: &mut Annotations, bytes_max: usize) -> Vec<Str
 
 impl StateMachine {
     /// Merges validated annotations into those of a message. If the result would exceed a limit, only the new ones stay.
-    pub(crate) fn annotate(&mut self, queue: QueueId, position: u64, new: &Annotations) {
+    /// Returns whether some were left out for lack of room.
+    pub(crate) fn annotate(&mut self, queue: QueueId, position: u64, new: &Annotations) -> bool {
         if new.is_empty() {
-            return;
+            return false;
         }
-        let bytes_max = self.cap_on_annotations(queue, position, new);
-        self.change_annotations(queue, position, |merged| {
-            merged.extend(new.clone());
-            if check_annotations(merged).is_err() {
-                merged.clone_from(new);
-            }
-            if let Some(bytes_max) = bytes_max {
-                keep_shortest(merged, bytes_max);
-            }
-        });
-        if !self.rules.has(OldRule::AnnotationsRouteNothing) {
-            // The leader reads them again, with these annotations.
-            self.existing_queue_mut(queue).fields.remove(position);
-        }
-    }
-
-    /// Some if a message has no room for these further annotations: the bytes that it may keep.
-    pub(crate) fn cap_on_annotations(
-        &self,
-        queue: QueueId,
-        position: u64,
-        new: &Annotations,
-    ) -> Option<usize> {
         let mut merged =
             (self.record(queue, position).annotations()).map_or_default(|old| Annotations::clone(old));
         let before = annotation_bytes(&merged);
         merged.extend(new.clone());
-        let (after, cap) = (annotation_bytes(&merged), before.max(ANNOTATIONS_BYTES_MIN));
+        if check_annotations(&merged).is_err() {
+            merged.clone_from(new);
+        }
+        let (after, bytes_max) = (annotation_bytes(&merged), before.max(ANNOTATIONS_BYTES_MIN));
         let has_room = self.rules.has(OldRule::AnnotationsUncounted)
-            || after <= cap
+            || after <= bytes_max
             || self.is_within_copy_limits(queue, (after - before) as u64);
-        (!has_room).then_some(cap)
+        if !has_room {
+            keep_shortest(&mut merged, bytes_max);
+        }
+        self.change_annotations(queue, position, |annotations| *annotations = merged);
+        if !self.rules.has(OldRule::AnnotationsRouteNothing) {
+            // The leader reads them again, with these annotations.
+            self.existing_queue_mut(queue).fields.remove(position);
+        }
+        !has_room
     }
 
     /// Also counts their bytes again. The change must leave the deferral token of a delayed message as it is.

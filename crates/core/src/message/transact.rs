@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::command::{Publish, Settlement, Verdict};
+use crate::delivery::settle::Shortened;
 use crate::ids::QueueId;
 use crate::legacy::{OldRule, Rules};
 use crate::limits::{
@@ -116,10 +117,11 @@ impl StateMachine {
             reservations,
         } = planned;
         let mut settled = vec![Settled { leased_until: None }; settlements.len()];
+        let mut shortened = Shortened::new();
         let precedes_publishes = |verdict: &Verdict| matches!(verdict, Verdict::Ack | Verdict::Annotate(_));
         for (queue, position, verdict) in &settlements {
             if precedes_publishes(verdict) {
-                self.carry_out_verdict(*queue, *position, verdict);
+                self.carry_out_verdict(*queue, *position, verdict, &mut shortened);
             }
         }
         let mut evictions = Evictions {
@@ -132,7 +134,7 @@ impl StateMachine {
             .collect();
         for (settled, (queue, position, verdict)) in settled.iter_mut().zip(&settlements) {
             if !precedes_publishes(verdict) {
-                *settled = self.carry_out_verdict(*queue, *position, verdict);
+                *settled = self.carry_out_verdict(*queue, *position, verdict, &mut shortened);
             }
         }
         (settled, published)

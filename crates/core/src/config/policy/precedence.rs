@@ -132,7 +132,7 @@ macro_rules! subject {
                     .map(|of_kind| Some(&*of_kind.as_ref()?.policy));
                 let (mut settings, mut overridden, mut by_operator) = (self.clone(), Vec::new(), Vec::new());
                 for policy in policies.into_iter().flatten() {
-                    let patch = self.taken_from(policy, &settings, rules);
+                    let patch = self.taken_from(policy, &settings, &overridden, rules);
                     overridden.extend(patch.names());
                     if policy.id.kind == PolicyKind::Operator {
                         by_operator.extend(patch.names().map(str::to_owned));
@@ -222,8 +222,15 @@ impl Settings {
         names
     }
 
-    /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one.
-    fn taken_from(&self, policy: &Policy, current: &Self, rules: Rules) -> SettingsPatch {
+    /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one, which
+    /// have set the `overridden` settings.
+    fn taken_from(
+        &self,
+        policy: &Policy,
+        current: &Self,
+        overridden: &[&str],
+        rules: Rules,
+    ) -> SettingsPatch {
         let given = match self.is_stream() {
             true => Cow::Owned(policy.stream_patch()),
             false => Cow::Borrowed(&policy.queue),
@@ -236,11 +243,7 @@ impl Settings {
             ("max_age_ms" | "max_bytes", _) if replaces_retention => true,
             ("rate_burst", _) if loosens(current.queue_limit(), asked.queue_limit()) => false,
             ("group_rate_burst", _) if loosens(current.group_limit(), asked.group_limit()) => false,
-            ("max_deliveries", _)
-                if self.has_implied_limit.is_some() && current.deliveries_max == self.deliveries_max =>
-            {
-                true
-            }
+            ("max_deliveries", _) if self.has_implied_limit.is_some() && !overridden.contains(name) => true,
             (_, limit @ Some(_)) => limit < current.limit(name) || !is_operator && !declared.contains(name),
             ("overflow" | "dead_letter_overflow", _) => self.is_quorum() || !declared.contains(&"overflow"),
             ("dead_letter_queue" | "dead_letter_exchange", _) => is_operator || !self.sends_dead_letters(),
@@ -359,7 +362,7 @@ impl ExchangeSettings {
         ExchangeSettingsPatch::default()
     }
 
-    fn taken_from(&self, policy: &Policy, current: &Self, _: Rules) -> ExchangeSettingsPatch {
+    fn taken_from(&self, policy: &Policy, current: &Self, _: &[&str], _: Rules) -> ExchangeSettingsPatch {
         let declared = self.declared_names();
         let wins = |name: &&str| policy.id.kind == PolicyKind::Operator || !declared.contains(name);
         current

@@ -4,8 +4,10 @@ use std::assert_matches;
 
 use quorate_core::MachineVersion;
 use quorate_core::command::{
-    Annotations, Command, CopyLimits, NewMessage, Publish, SettingsPatch, Settlement, Target, Verdict,
+    Annotations, Command, CopyLimits, DEFERRAL_TOKEN, NewMessage, Publish, SettingsPatch, Settlement, Target,
+    Verdict,
 };
+use quorate_core::effect::Leased;
 use quorate_core::ids::ShardId;
 use quorate_core::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX};
 use quorate_core::outcome::{Rejection, Reply};
@@ -122,37 +124,69 @@ fn they_count_toward_the_bytes_of_their_queue_from_version_7_on() {
     assert_eq!(log.counts("jobs").bytes, 0);
 }
 
-#[test]
-fn during_an_alarm_the_short_ones_are_kept_and_the_verdict_says_so() {
+/// A log with an alarm, and the lease of its only message, which has these annotations.
+fn in_alarm(before: Annotations) -> (Log, [Leased; 1]) {
     let mut log = Log::new();
     log.declare("jobs", patch!());
     log.publish("jobs", &[0]);
-    let token = log.get("jobs").unwrap().token;
+    let held = [log.get("jobs").unwrap()];
+    log.settle(&held, &Verdict::Annotate(before));
     log.run(Command::SetCopyLimits(CopyLimits {
         is_alarm: true,
         ..CopyLimits::default()
     }));
-    let both = annotations(&[("count", "1"), ("trace", &"x".repeat(5_000))]);
-    let failure = Verdict::Nack {
-        delay: None,
-        reason: "failed".to_owned(),
-    };
-    let settlements =
-        Vec::from([Verdict::Annotate(both), failure].map(|verdict| Settlement { token, verdict }));
-    log.run(Command::Settle { settlements });
+    (log, held)
+}
 
-    let again = log.get("jobs").unwrap();
-    assert!(
-        again.last_error.starts_with("failed; long annotations"),
-        "{again:?}"
+#[test]
+fn during_an_alarm_the_short_ones_are_kept_and_the_verdict_says_so() {
+    let settle = |settlements| Command::Settle { settlements };
+    let transact = |settlements| Command::Transact {
+        settlements,
+        publishes: Vec::new(),
+    };
+    for command in [settle, transact] {
+        let (mut log, [Leased { token, .. }]) = in_alarm(Annotations::new());
+        let both = annotations(&[("count", "1"), ("trace", &"x".repeat(5_000))]);
+        let failure = Verdict::Nack {
+            delay: None,
+            reason: "failed".to_owned(),
+        };
+        let verdicts = [Verdict::Annotate(both), failure];
+        log.run(command(Vec::from(
+            verdicts.map(|verdict| Settlement { token, verdict }),
+        )));
+
+        let again = log.get("jobs").unwrap();
+        assert!(
+            again.last_error.starts_with("failed; long annotations"),
+            "{again:?}"
+        );
+        let kept = log.broker.lease_details(again.token).unwrap().annotations;
+        assert_eq!(kept, annotations(&[("count", "1")]));
+    }
+}
+
+#[test]
+fn a_deferral_token_is_kept_before_shorter_ones() {
+    let (mut log, held) = in_alarm(with_bytes("a", 260));
+    let token = with_bytes(DEFERRAL_TOKEN, 270);
+    log.settle(&held, &Verdict::Annotate(token.clone()));
+    assert_eq!(
+        log.broker.lease_details(held[0].token).unwrap().annotations,
+        token
     );
-    let kept = log.broker.lease_details(again.token).unwrap().annotations;
-    assert_eq!(kept, annotations(&[("count", "1")]));
+}
+
+#[test]
+fn those_that_are_left_out_count_no_bytes() {
+    let (mut log, held) = in_alarm(with_bytes("a", 100));
+    log.settle(&held, &Verdict::Annotate(with_bytes("a", 5_000)));
+    assert_eq!(log.counts("jobs").bytes, 1);
 
     // Short ones do not add up.
-    let held = [again];
     for key in ["a", "b", "c"] {
         log.settle(&held, &Verdict::Annotate(with_bytes(key, 400)));
     }
-    assert_eq!(log.counts("jobs").bytes, 1 + 6 + 400);
+    assert_eq!(log.counts("jobs").bytes, 1 + 400);
 }

@@ -12,8 +12,10 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, VhostName};
 use quorate_core::limits::{DEFERRAL_TOKENS_MAX, SESSION_LEASE};
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::policy::PolicyKind;
 use quorate_core::quota::{Quota, QuotaOwner};
 
+use super::policies::policy;
 use crate::log::{Log, SESSION, annotate, patch, queue, subscribe};
 
 fn quorum() -> SettingsPatch {
@@ -225,4 +227,16 @@ fn a_claim_passes_no_pause() {
     });
     assert_eq!(log.claimed(&["a"]), None);
     assert_eq!(log.counts("jobs").ready, 1);
+}
+
+#[test]
+fn an_operator_policy_raises_the_default_limit_but_not_that_of_a_policy() {
+    let mut log = with_jobs(quorum(), &[0]);
+    let mut cap = policy("cap", "", patch!(deliveries_max: 50));
+    cap.id.kind = PolicyKind::Operator;
+    log.set(cap);
+    assert_eq!(log.settings("jobs").deliveries_max, 50);
+
+    log.set(policy("as-default", "", patch!(deliveries_max: 21)));
+    assert_eq!(log.settings("jobs").deliveries_max, 21);
 }

@@ -31,8 +31,8 @@ impl Model {
             self.restart_age(i);
             let (queue, message) = (&self.queues[q], &self.messages[i]);
             let is_ordered = queue.settings.single_active_consumer || !message.group.is_empty();
-            let is_special = message.suspect.is_some() || message.transit == Some(Transit::Duplicate);
-            if !is_ordered && !is_special && !queue.paused && self.is_within_limits(queue) {
+            let is_held_back = message.suspect.is_some() || message.transit == Some(Transit::Duplicate);
+            if !is_ordered && !is_held_back && !queue.paused && self.is_within_limits(queue) {
                 let holder = Some((session, ConsumerId::GET));
                 return Ok(Reply::Leased(vec![self.grant(
                     i,
