@@ -141,7 +141,11 @@ pub(crate) fn message_text(details: &MessageDetails, now_ms: u64) -> String {
         details.properties_json.as_deref(),
         &message.headers,
     ));
-    let body = message.body.as_ref().map(|body| indented(&escaped(body)));
+    for (name, value) in &details.amqp1_properties {
+        lines.push(("property", escaped_line(&format!("{name}={value}"))));
+    }
+    let body = (details.amqp1_text.as_deref().map(str::as_bytes)).or(message.body.as_deref());
+    let body = body.map(|body| indented(&escaped(body)));
     pairs(&lines) + &body.unwrap_or_default()
 }
 

@@ -93,6 +93,10 @@ pub struct MessageDetails {
     pub has_copies: bool,
     /// For a message of a history: when it was acked, in cluster time (milliseconds since the Unix epoch).
     pub acked_at_ms: Option<u64>,
+    /// Of a message of AMQP 1.0, if content was requested: the properties that `properties_json` has no place for, such as `subject`.
+    pub amqp1_properties: BTreeMap<String, String>,
+    /// Its body as text, if that is one encoded value of at most 1 MiB.
+    pub amqp1_text: Option<String>,
 }
 
 /// A message in a queue, as returned by a browse.
@@ -446,6 +450,8 @@ impl MessageDetails {
             properties_json: given(std::mem::take(&mut wire.properties_json)),
             has_copies: wire.has_copies,
             acked_at_ms: nonzero(wire.acked_at_ms),
+            amqp1_properties: std::mem::take(&mut wire.amqp1_properties),
+            amqp1_text: wire.amqp1_text.take(),
             info: MessageInfo::new(wire, with_content),
         }
     }
@@ -458,6 +464,8 @@ impl From<MessageInfo> for MessageDetails {
             properties_json: None,
             has_copies: false,
             acked_at_ms: None,
+            amqp1_properties: BTreeMap::new(),
+            amqp1_text: None,
         }
     }
 }

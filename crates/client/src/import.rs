@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::message::{Commit, commit};
 
-/// A delivery of AMQP 0-9-1, for [`Client::import_messages`].
+/// A delivery of AMQP 0-9-1 or 1.0, for [`Client::import_messages`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ImportedMessage {
@@ -21,6 +21,8 @@ pub struct ImportedMessage {
     pub body: Bytes,
     /// The other broker has set the headers `x-delivery-count` and `x-acquired-count`, so they are removed.
     pub has_delivery_count: bool,
+    /// All sections of a delivery of AMQP 1.0. They replace `amqp_properties` and `body`.
+    pub amqp1_sections: Bytes,
 }
 
 impl ImportedMessage {
@@ -47,6 +49,7 @@ impl Client {
             amqp_properties: message.amqp_properties,
             body: message.body,
             has_delivery_count: message.has_delivery_count,
+            amqp1_sections: message.amqp1_sections,
         };
         let request = v1::ImportMessagesRequest {
             request_id: None,

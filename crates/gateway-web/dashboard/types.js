@@ -73,6 +73,8 @@
  * @property {string | null} [routing_key]
  * @property {string} [body]
  * @property {string} [body_base64]
+ * @property {Record<string, string>} [amqp1_properties]
+ * @property {string} [amqp1_text]
  *
  * @typedef {{ at_ms: number, result: string, message_id: string | null, error: string | null }} Occurrence
  * @typedef {Pick<import("./views/messages.js").Message, "body" | "body_base64" | "headers" | "properties" | "routing_key"

@@ -64,6 +64,12 @@ pub struct MessageContent {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Properties>)]
     pub properties: Option<Option<Properties>>,
+    /// Of a message of AMQP 1.0: the properties that `properties` has no place for, such as `subject`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub amqp1_properties: Option<BTreeMap<String, String>>,
+    /// Its body as text, if that is one encoded value of at most 1 MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub amqp1_text: Option<String>,
 }
 
 impl From<&MessageDetails> for MessageContent {
@@ -78,6 +84,8 @@ impl From<&MessageDetails> for MessageContent {
             exchange: Some(info.exchange.clone()),
             routing_key: Some(info.routing_key.clone()),
             properties: Some(details.properties_json.as_deref().and_then(Properties::parse)),
+            amqp1_properties: Some(details.amqp1_properties.clone()).filter(|it| !it.is_empty()),
+            amqp1_text: details.amqp1_text.clone(),
         }
     }
 }

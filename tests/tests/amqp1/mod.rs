@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use quorate_amqp_client::Url;
 use quorate_amqp_client::v1::types::performatives::Transfer;
 use quorate_amqp_client::v1::{Connection, Delivery, Event, Link, Message, queue_address};
-use quorate_client::Client;
+use quorate_client::{Client, ImportedMessage};
+use quorate_tests::program;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -154,6 +155,32 @@ async fn a_malformed_frame_closes_only_its_connection() -> Result<()> {
     other.send(sender, &Message::new(b"x"));
     other.flow(link, 1, false);
     next_delivery(&mut other).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_imported_message_is_delivered_as_it_was_and_is_readable() -> Result<()> {
+    let (cluster, client) = with_queue().await?;
+    let annotations = b"\0\x53\x72\xc1\x15\x02\xa3\x10x-delivery-count\x55\x03";
+    // A subject, and a string as the body.
+    let bare = b"\0\x53\x73\xc0\x0c\x04\x40\x40\x40\xa1\x06placed\0\x53\x77\xa1\x02hi";
+    let mut message = ImportedMessage::default();
+    (message.exchange, message.has_delivery_count) = ("shop".to_owned(), true);
+    message.amqp1_sections = [&annotations[..], bare].concat().into();
+    client.import_messages(QUEUE, vec![message]).await?;
+
+    let shown = program::run(&cluster.nodes, &["browse", QUEUE, "--body", "--json"])?
+        .exits(0)?
+        .json()?;
+    assert_eq!(shown[0]["amqp1_properties"]["subject"], "placed");
+    assert_eq!(shown[0]["amqp1_text"], "hi");
+
+    let (mut connection, link) = receiver(&cluster).await?;
+    connection.flow(link, 1, false);
+    let delivery = next_delivery(&mut connection).await?;
+    assert!(delivery.sections.ends_with(bare));
+    assert_eq!(delivery.annotation("x-exchange"), Some("shop".into()));
+    assert_eq!(delivery.annotation("x-delivery-count"), None);
+    Ok(())
 }
 
 /// Malformed frames of this type and performative, each with its description and with its error condition after a login.

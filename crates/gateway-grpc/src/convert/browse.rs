@@ -8,6 +8,7 @@ use quorate_node::types::{
 };
 use quorate_proto::v1;
 use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
+use quorate_rabbitmq::amqp1;
 use quorate_rabbitmq::message::json_of_browsed;
 
 use super::{at, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name, state};
@@ -185,6 +186,8 @@ pub(crate) fn message_info(browsed: BrowsedMessage, offset: WallOffset) -> v1::M
         dead_letter_backlog: view.backlog,
         dead_letter: view.dead_letter.map(|dead| dead_letter(dead, offset)),
         redrive: view.redrive.unwrap_or_default(),
+        amqp1_properties: amqp1::own_properties(&content),
+        amqp1_text: amqp1::body_text(&content),
         body: content.body,
         headers: content.headers,
         exchange: content.exchange,

@@ -5,6 +5,7 @@ use quorate_node::broker::{Position, Publication, Publish, Published, exchange_t
 use quorate_node::content::Content;
 use quorate_node::types::{DedupMarks, Duplicate, Millis, Target, Timestamp, VhostName, WallOffset};
 use quorate_proto::v1;
+use quorate_rabbitmq::amqp1;
 use quorate_rabbitmq::message::imported;
 
 use super::{commit, exchange_name, queue_name, request_id, state};
@@ -32,8 +33,16 @@ pub(crate) fn import(vhost: &VhostName, request: v1::ImportMessagesRequest) -> R
             body: message.body,
             ..Content::default()
         };
-        imported(content, message.has_delivery_count, &queue)
-            .map_err(|error| error.into_refusal(|problem| invalid("messages", problem)))
+        let imported = match message.amqp1_sections.is_empty() {
+            true => imported(content, message.has_delivery_count, &queue),
+            false => amqp1::imported(
+                message.amqp1_sections,
+                content,
+                message.has_delivery_count,
+                &queue,
+            ),
+        };
+        imported.map_err(|error| error.into_refusal(|problem| invalid("messages", problem)))
     };
     Ok(Publish {
         id: request_id(request.request_id)?,

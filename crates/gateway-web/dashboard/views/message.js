@@ -88,7 +88,7 @@ export async function messageTab(view, queue, id) {
           ["Priority", message.priority],
           ["Group", message.group],
           ["Dedup id", message.dedup_id],
-          ...entries(properties),
+          ...entries({ ...properties, ...message.amqp1_properties }),
         ]),
       ),
       headersSection(message),
@@ -125,11 +125,12 @@ export function entries(fields, texts = {}) {
 
 /**
  * @param {View} view
- * @param {Pick<Message, "body" | "body_base64">} message
+ * @param {Pick<Message, "body" | "body_base64" | "amqp1_text">} message
  * @param {string} fileName Of a download, without its extension.
  * @returns {HTMLElement}
  */
-export function bodySection(view, { body, body_base64 = "" }, fileName) {
+export function bodySection(view, { body: stored, body_base64 = "", amqp1_text }, fileName) {
+  const body = amqp1_text ?? stored;
   const raw =
     body === undefined
       ? Uint8Array.from(atob(body_base64), (byte) => byte.charCodeAt(0))

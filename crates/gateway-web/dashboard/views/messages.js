@@ -199,7 +199,8 @@ function columns(view, queue, messages) {
  * @param {Message} message
  * @returns {HTMLElement}
  */
-export function bodyCell({ body }) {
+export function bodyCell(message) {
+  const body = message.amqp1_text ?? message.body;
   return body === undefined ? badge("binary", "") : h("code", {}, shortened(body, 60));
 }
 

@@ -922,7 +922,7 @@ pub struct ImportMessagesRequest {
     #[prost(message, repeated, tag = "3")]
     pub messages: ::prost::alloc::vec::Vec<ImportedMessage>,
 }
-/// A delivery of AMQP 0-9-1.
+/// A delivery of AMQP 0-9-1 or 1.0.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportedMessage {
     /// Empty = the default exchange. It need not exist.
@@ -938,6 +938,9 @@ pub struct ImportedMessage {
     /// The other broker has set the headers `x-delivery-count` and `x-acquired-count`, so they are removed.
     #[prost(bool, tag = "5")]
     pub has_delivery_count: bool,
+    /// All sections of a delivery of AMQP 1.0. They replace `amqp_properties` and `body`.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub amqp1_sections: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportMessagesResponse {
@@ -1308,6 +1311,16 @@ pub struct MessageInfo {
     /// For a message of a history: the cluster time of its ack.
     #[prost(uint64, tag = "28")]
     pub acked_at_ms: u64,
+    /// Of a message of AMQP 1.0, if content was requested: the properties that `properties_json` has no place for, such as
+    /// `subject`.
+    #[prost(btree_map = "string, string", tag = "29")]
+    pub amqp1_properties: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Its body as text, if that is one encoded value of at most 1 MiB.
+    #[prost(string, optional, tag = "30")]
+    pub amqp1_text: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaseInfo {

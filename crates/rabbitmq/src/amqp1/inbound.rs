@@ -5,18 +5,20 @@ use std::ops::Range;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::Bytes;
 use quorate_node::access::Identity;
+use quorate_node::broker::Publication;
+use quorate_node::content::Content;
 use quorate_node::memory::Decoding;
-use quorate_node::types::{Timestamp, UserName};
+use quorate_node::types::{QueueName, Timestamp, UserName};
 use serde_amqp::Value;
 use serde_amqp::primitives::OrderedMap;
 
 use super::envelope::Envelope;
 use super::scan::Kind;
-use super::value::{seconds, text, to_field, to_table, uuid_text};
+use super::value::{MAP32, put_elements, seconds, text, to_field, to_table, uuid_text};
 use super::{
     BASIC_TYPE, CC, DEATHS, DELIVERY_TIME, ENCODED_BODY, Item, Malformed, Section, address, header, property,
 };
-use crate::message::{self, Error, Inbound, PERSISTENT, Property, PropertyList};
+use crate::message::{self, Error, Inbound, PERSISTENT, Property, PropertyList, REDELIVERY_COUNTS};
 use crate::table::{self, field, short, string, table};
 
 /// The most bytes of a message's sections besides its body. As properties of 0-9-1, they must also fit one frame of this size.
@@ -50,6 +52,47 @@ pub struct Message {
     annotations: OrderedMap<Value, Value>,
     properties: Vec<Value>,
     application_properties: OrderedMap<Value, Value>,
+}
+
+/// A message as it is stored.
+struct Converted {
+    /// Those of 0-9-1.
+    properties: Bytes,
+    body: Bytes,
+    envelope: Vec<u8>,
+}
+
+impl Converted {
+    /// Adds the envelope behind the content's final properties of 0-9-1.
+    fn add_envelope(mut self, content: &mut Content) {
+        self.envelope.splice(..0, content.amqp_properties.iter().copied());
+        content.amqp_properties = self.envelope.into();
+    }
+}
+
+/// Like [`message::imported`], for all sections of a delivery. `content` has its exchange and routing key.
+pub fn imported(
+    sections: Bytes,
+    content: Content,
+    has_delivery_count: bool,
+    queue: &QueueName,
+) -> message::Result<Publication> {
+    let message = Sections::scan(sections).and_then(Sections::publishable);
+    let message = (message.and_then(Sections::decode)).map_err(|it| Error::Invalid(it.0.to_owned()))?;
+    let removed: &[&str] = if has_delivery_count {
+        &REDELIVERY_COUNTS
+    } else {
+        &[]
+    };
+    let converted = message.converted(&message.sections.annotations_without(removed))?;
+    let content = Content {
+        amqp_properties: converted.properties.clone(),
+        body: converted.body.clone(),
+        ..content
+    };
+    let mut publication = message::imported(content, has_delivery_count, queue)?;
+    converted.add_envelope(&mut publication.content);
+    Ok(publication)
 }
 
 impl Sections {
@@ -167,6 +210,22 @@ impl Sections {
         self.body_kind.is_some() && self.body.start == 0 && self.is_in_order
     }
 
+    fn part(&self, range: &Range<usize>) -> &[u8] {
+        &self.encoded[range.clone()]
+    }
+
+    /// The section of the annotations, without those of these names.
+    fn annotations_without(&self, names: &[&str]) -> Vec<u8> {
+        let items = annotation_items(self.part(&self.annotations));
+        let is_kept = |[key, _]: &&[Item<'_>; 2]| !names.iter().any(|name| key.is_symbol(name));
+        let mut section = [&Section::Annotations.descriptor()[..], &[MAP32]].concat();
+        put_elements(&mut section, |output| {
+            let kept = items.as_chunks().0.iter().filter(is_kept).flatten();
+            kept.map(|item| item.put(output)).count()
+        });
+        section
+    }
+
     /// The value of the body's first section.
     fn body_item(&self) -> Result<Option<Item<'_>>, Malformed> {
         let body = self
@@ -232,34 +291,42 @@ impl Message {
         identity: impl FnOnce() -> Option<Identity>,
         is_hashed: impl FnOnce() -> bool,
     ) -> message::Result<Inbound> {
-        let sections = &self.sections;
-        let (body, data_prefixes) = sections.split_body()?;
-        let part = |range: &Range<usize>| &sections.encoded[range.clone()];
-        let properties = [part(&sections.properties), part(&sections.application_properties)].concat();
-        let envelope = Envelope {
-            annotations: part(&sections.annotations),
-            properties: &properties,
-            data_prefixes: &data_prefixes,
-            footer: if data_prefixes.is_empty() {
-                &[]
-            } else {
-                part(&sections.footer)
-            },
-        };
-        check_sections(envelope.bytes())?;
-        let encoded = self.basic_properties()?.encode();
-        check_sections(frame_bytes(&encoded))?;
-
-        let mut inbound = message::inbound(&encoded, body, routing_key, user, identity, None, is_hashed)?;
-        let content = &mut inbound.publication.content;
-        let mut stored = Vec::with_capacity(content.amqp_properties.len() + envelope.bytes());
-        stored.extend_from_slice(&content.amqp_properties);
-        envelope.put(&mut stored);
-        content.amqp_properties = stored.into();
+        let converted = self.converted(self.sections.part(&self.sections.annotations))?;
+        let (encoded, body) = (&converted.properties, converted.body.clone());
+        let mut inbound = message::inbound(encoded, body, routing_key, user, identity, None, is_hashed)?;
+        converted.add_envelope(&mut inbound.publication.content);
         if let Some(at) = self.annotation(DELIVERY_TIME) {
             inbound.publication.deliver_at = delivery_time(at).map_err(Error::Invalid)?;
         }
         Ok(inbound)
+    }
+
+    /// `annotations` is the encoded section that is stored.
+    fn converted(&self, annotations: &[u8]) -> message::Result<Converted> {
+        let sections = &self.sections;
+        let (body, data_prefixes) = sections.split_body()?;
+        let bare = [&sections.properties, &sections.application_properties].map(|range| sections.part(range));
+        let parts = Envelope {
+            annotations,
+            properties: &bare.concat(),
+            data_prefixes: &data_prefixes,
+            footer: if data_prefixes.is_empty() {
+                &[]
+            } else {
+                sections.part(&sections.footer)
+            },
+        };
+        check_sections(parts.bytes())?;
+        let properties = self.basic_properties()?.encode();
+        check_sections(frame_bytes(&properties))?;
+        // Enough for the properties too, which come before it.
+        let mut envelope = Vec::with_capacity(properties.len() + parts.bytes());
+        parts.put(&mut envelope);
+        Ok(Converted {
+            properties,
+            body,
+            envelope,
+        })
     }
 
     fn property(&self, place: usize) -> &Value {
@@ -381,6 +448,12 @@ impl Message {
         }
         Ok(headers)
     }
+}
+
+/// The keys and values in an encoded section of annotations, which has been scanned.
+pub(super) fn annotation_items(mut section: &[u8]) -> Vec<Item<'_>> {
+    let items = Section::take(&mut section).and_then(|(_, map)| map.elements());
+    Vec::from_iter(items.into_iter().flatten().map_while(Result::ok))
 }
 
 /// The wall time in a value of [`DELIVERY_TIME`]. The error says what is wrong with it.

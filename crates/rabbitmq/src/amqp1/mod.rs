@@ -8,9 +8,9 @@
 //! | `scan` | finds values without decoding them, and bounds their depth, sizes and number |
 //! | `value` | converts values to and from those of 0-9-1 |
 //! | `envelope` | the stored sections of a message |
-//! | `inbound` | splits and converts a published message |
+//! | `inbound` | splits and converts a published or imported message |
 //! | `outbound` | the sections of a delivery |
-//! | `own_properties` | a message as people are shown it |
+//! | `readable` | a message as people are shown it |
 //! | `disposition` | the outcomes of consumers |
 //! | `address` | the addresses of sources and targets |
 //! | `filter` | property filters and SQL filters |
@@ -21,15 +21,15 @@ mod envelope;
 pub mod filter;
 mod inbound;
 mod outbound;
-mod own_properties;
+mod readable;
 mod scan;
 mod value;
 
 pub use self::disposition::{Details, Disposition, Outcome, TOKEN_BYTES_MAX, deferral_token};
 pub(crate) use self::inbound::fits_frame;
-pub use self::inbound::{Message, SECTIONS_BYTES_MAX, Sections};
+pub use self::inbound::{Message, SECTIONS_BYTES_MAX, Sections, imported};
 pub use self::outbound::Encoded;
-pub(crate) use self::own_properties::own_properties;
+pub use self::readable::{body_text, own_properties};
 pub use self::scan::{Item, Malformed};
 pub(crate) use self::value::header_of_annotation;
 pub use self::value::{from_table, make_encodable, text, to_table};

@@ -14,6 +14,7 @@ use serde_amqp::primitives::OrderedMap;
 
 use super::envelope::Envelope;
 use super::filter::Fields;
+use super::inbound::annotation_items;
 use super::value::{
     MAP32, binary, from_field, parse_uuid, put, put_elements, string_or_binary, symbol, text, timestamp,
 };
@@ -147,8 +148,7 @@ impl Delivery<'_> {
     }
 
     fn as_published(&self, content: &Content, list: &PropertyList<'_>, envelope: &Envelope<'_>) -> Encoded {
-        let own = Section::take(&mut { envelope.annotations }).and_then(|(_, map)| map.elements());
-        let own = Vec::from_iter(own.into_iter().flatten().map_while(Result::ok));
+        let own = annotation_items(envelope.annotations);
         let mut added = Added::default();
         // The stored header is negative once the delay is over, so that a consumer can publish the message again.
         if own.iter().step_by(2).any(|key| key.is_symbol(DELAY))

@@ -24,7 +24,8 @@ pub use self::native::{
     has_field, json_of_browsed, json_of_delivery, json_of_stream_message, set_content_type, set_properties,
 };
 pub(crate) use self::properties::{
-    DELAY, PERSISTENT, added_headers, basic_properties, details_of_letter, redelivery_counts,
+    DELAY, PERSISTENT, REDELIVERY_COUNTS, added_headers, basic_properties, details_of_letter,
+    redelivery_counts,
 };
 pub use self::properties::{
     Inbound, Outbound, imported, inbound, outbound, outbound_of_stream, stored_routing,

@@ -28,6 +28,7 @@ pub(crate) const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";
 const DELIVERY_COUNT: &str = "x-delivery-count";
 const ACQUIRED_COUNT: &str = "x-acquired-count";
+pub(crate) const REDELIVERY_COUNTS: [&str; 2] = [DELIVERY_COUNT, ACQUIRED_COUNT];
 /// `ImportedMessage::IMPORTED_INTO` of the client describes it.
 const IMPORTED_INTO: &str = "x-imported-into";
 const TRANSIENT: u8 = 1;
@@ -125,7 +126,7 @@ pub fn imported(mut content: Content, has_delivery_count: bool, queue: &QueueNam
     let encoded = content.amqp_properties.clone();
     let mut properties = PropertyList::parse(&encoded)?;
     if has_delivery_count {
-        properties.change_headers(&[DELIVERY_COUNT, ACQUIRED_COUNT], &FieldTable::default())?;
+        properties.change_headers(&REDELIVERY_COUNTS, &FieldTable::default())?;
         if properties.get(Property::Headers) == Some(&[]) {
             properties.set(Property::Headers, None);
         }
