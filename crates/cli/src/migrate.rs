@@ -13,6 +13,10 @@
 //! | `transfer` | runs the drains of all queues |
 //! | `drain` | moves the messages of one queue |
 //! | `reader` | takes and settles them on RabbitMQ |
+//! | `survey` | finds the version of AMQP over which each was published |
+//! | `connections`, `channel`, `session` | the rounds over 0-9-1 and over 1.0 |
+//! | `taken` | a message of either version |
+//! | `copy` | replaces a message that has no attempt left |
 //! | `delays` | leaves waiting messages there until they are due |
 //! | `stream` | the progress and the offsets of the copy of a stream |
 //! | `pace` | how many it takes at a time |
@@ -21,7 +25,10 @@
 
 mod address;
 mod changes;
+mod channel;
 mod check;
+mod connections;
+mod copy;
 mod delays;
 mod drain;
 mod pace;
@@ -29,8 +36,11 @@ mod reader;
 mod remainder;
 mod report;
 mod selection;
+mod session;
 mod source;
 mod stream;
+mod survey;
+mod taken;
 mod transfer;
 
 use std::path::PathBuf;
@@ -43,6 +53,7 @@ use self::address::Address;
 use self::report::Report;
 use self::selection::{QueuePattern, Selection};
 use self::source::{Login, Source};
+use self::taken::Version;
 use self::transfer::Transfer;
 use crate::definitions::{REQUEST_BYTES_MAX, import_text};
 use crate::exit::Failure;
@@ -81,6 +92,9 @@ pub struct MigrateArgs {
     /// may be repeated
     #[arg(long, value_name = "PATTERN")]
     restart_ttl: Vec<QueuePattern>,
+    /// All messages were published over this version of AMQP, so read each only once
+    #[arg(long, value_name = "VERSION")]
+    published_over: Option<Version>,
     /// Import no definitions, so that users and policies that were changed here stay as they are
     #[arg(long)]
     no_definitions: bool,

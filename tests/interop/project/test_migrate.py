@@ -1,144 +1,52 @@
-"""`quorate migrate` from RabbitMQ 4.2 and from Debian's. Each test has a vhost of its own on both brokers."""
+"""`quorate migrate` from RabbitMQ 4.2 and from Debian's."""
 
 import gzip
 import json
-import os
 import signal
 import socket
 import struct
-import subprocess
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import pika
 import pytest
+from migration import (
+    FROM,
+    OVERSIZED,
+    PORT,
+    QUORUM,
+    ROUND_MAX,
+    STREAM,
+    STREAM_PORT,
+    TLS_PORT,
+    Brokers,
+    limit_of,
+    numbered,
+    ready,
+    running_brokers,
+    take_all,
+)
 from pika.adapters.blocking_connection import BlockingChannel
 
 from harness import rabbitmq
 from harness.broker import HOST, management_port
-from harness.cluster import Cluster, binary, running_cluster
 from harness.management import Management
-from harness.process import Process, call, wait_for, wait_for_count
+from harness.process import wait_for, wait_for_count
 
-PORT = 5772
-TLS_PORT = 5771
-STREAM_PORT = 5552
-FROM = f"http://guest:guest@{HOST}:{management_port(PORT)}"
-QUORUM: dict[str, Any] = {"x-queue-type": "quorum"}
-STREAM: dict[str, Any] = {"x-queue-type": "stream"}
-OVERSIZED = bytes(17 << 20)
-ROUND_MAX = 2000
-
-Arguments = dict[str, Any]
-Received = list[tuple[Any, pika.BasicProperties, bytes]]
-
-
-@dataclass
-class Brokers:
-    rabbit: rabbitmq.RabbitMq
-    cluster: Cluster
-    logs: Path
-    vhost: str = "/"
-
-    def command(self, *arguments: str) -> list[str]:
-        endpoints = ",".join(node.address for node in self.cluster.nodes)
-        source = [] if any(it.startswith("--from=") for it in arguments) else [f"--from={FROM}"]
-        return [
-            str(binary()),
-            "migrate",
-            f"--endpoint={endpoints}",
-            f"--vhost={self.vhost}",
-            *source,
-            *arguments,
-        ]
-
-    def migrate(self, *arguments: str, code: int = 0) -> str:
-        done = subprocess.run(self.command(*arguments), capture_output=True, text=True, timeout=300)
-        assert done.returncode == code, done.stdout + done.stderr
-        return done.stdout + done.stderr
-
-    def quorate(self, *arguments: str) -> None:
-        options = [f"--endpoint={self.cluster.nodes[0].address}", f"--vhost={self.vhost}"]
-        subprocess.run([str(binary()), *arguments, *options], check=True, timeout=60)
-
-    def start(self, *arguments: str) -> Process:
-        return Process(self.command(*arguments), self.logs / f"{self.vhost}.log")
-
-    @contextmanager
-    def channel(self, port: int) -> Iterator[BlockingChannel]:
-        with pika.BlockingConnection(pika.ConnectionParameters(HOST, port, self.vhost, heartbeat=0)) as it:
-            yield it.channel()
-
-    def there(self) -> AbstractContextManager[BlockingChannel]:
-        return self.channel(PORT)
-
-    def here(self) -> AbstractContextManager[BlockingChannel]:
-        return self.channel(self.cluster.nodes[0].amqp_port)
-
-    def fill(
-        self, queue: str, bodies: list[bytes], arguments: Arguments | None = None, **declare: bool
-    ) -> None:
-        with self.there() as channel:
-            channel.queue_declare(queue, durable=True, arguments=arguments, **declare)
-            before = ready(channel, queue)
-            for body in bodies:
-                channel.basic_publish("", queue, body, pika.BasicProperties(delivery_mode=2))
-            wait_for("the publishes", lambda: ready(channel, queue) >= before + len(bodies))
-
-    def count_here(self, queue: str) -> int:
-        try:
-            with self.here() as channel:
-                return ready(channel, queue)
-        except pika.exceptions.AMQPError:
-            return 0
-
-    def bodies_here(self, queue: str) -> list[bytes]:
-        with self.here() as channel:
-            return [body for _, _, body in take_all(channel, queue)]
+# For a queue whose messages cannot be read twice.
+ONCE = "--published-over=0-9-1"
 
 
 @pytest.fixture(scope="module", params=["4.2", "debian"])
 def both(request: pytest.FixtureRequest) -> Iterator[Brokers]:
-    logs = Path(os.environ["INTEROP_LOGS"], request.param)
-    logs.mkdir()
-    call([binary(), "tls", "init", "localhost", "--client", "ann", "--dir", logs])
-    files = {"cacertfile": "ca.pem", "certfile": "localhost.pem", "keyfile": "localhost.key"}
-    config = [
-        "max_message_size = 33554432",
-        f"listeners.tcp.default = {PORT}",
-        f"listeners.ssl.default = {TLS_PORT}",
-        f"management.ssl.port = {management_port(TLS_PORT)}",
-        "ssl_options.verify = verify_peer",
-        "ssl_options.fail_if_no_peer_cert = true",
-        *(
-            f"{of}.{key} = {logs / file}"
-            for of in ("ssl_options", "management.ssl")
-            for key, file in files.items()
-        ),
-    ]
     prefix = rabbitmq.install() if request.param == "4.2" else rabbitmq.install_from_debian()
-    names = ("management", "stomp", "stream", "consistent_hash_exchange", "auth_backend_oauth2")
-    plugins = [f"rabbitmq_{name}" for name in names]
-    with (
-        rabbitmq.running_rabbitmq(prefix, logs, PORT, plugins, "\n".join([*config, ""])) as rabbit,
-        running_cluster(logs, has_secret=True) as cluster,
-        pytest.MonkeyPatch.context() as patch,
-    ):
-        # The first migration imports guest, and from then on every command needs a login.
-        for name, value in cluster.secret_env.items():
-            patch.setenv(name, value)
-        yield Brokers(rabbit, cluster, logs)
+    with running_brokers(request.param, prefix) as brokers:
+        yield brokers
 
 
 @pytest.fixture
 def brokers(both: Brokers, request: pytest.FixtureRequest) -> Brokers:
-    both.vhost = request.function.__name__[5:45]
-    Management(PORT).put(f"vhosts/{both.vhost}")
-    Management(PORT).put(f"permissions/{both.vhost}/guest", configure=".*", write=".*", read=".*")
-    return both
+    return both.in_vhost_of(request)
 
 
 def test_a_message_keeps_its_order_properties_and_route(brokers: Brokers) -> None:
@@ -224,7 +132,7 @@ def test_a_message_at_its_delivery_limit_is_held_through_an_alarm(brokers: Broke
         while not blocked:
             channel.basic_publish("", "", b"")
             channel.connection.sleep(0.1)
-        with brokers.start() as process:
+        with brokers.start(ONCE) as process:
             wait_for("the warning", lambda: "takes no copy" in process.output())
             brokers.rabbit.rabbitmqctl(["set_vm_memory_high_watermark", "0.6"])
             assert process.wait(120) == 1
@@ -234,12 +142,12 @@ def test_a_message_at_its_delivery_limit_is_held_through_an_alarm(brokers: Broke
 def test_a_message_at_its_delivery_limit_survives_when_both_queues_are_full(brokers: Brokers) -> None:
     arguments = QUORUM | limit_of(0) | {"x-max-length-bytes": 50, "x-overflow": "reject-publish"}
     brokers.fill("jobs", numbered(range(10)), arguments)
-    brokers.migrate()
+    brokers.migrate(ONCE)
     brokers.fill("jobs", numbered(range(10, 20)), arguments)
     Management(PORT).put(f"policies/{brokers.vhost}/full", pattern="^jobs$", definition={"max-length": 1})
     path = f"queues/{brokers.vhost}/jobs"
     wait_for("the policy", lambda: Management(PORT).get(path).get("policy"))
-    assert "'quorate-migrate.unmoved'" in brokers.migrate("--no-definitions", code=1)
+    assert "'quorate-migrate.unmoved'" in brokers.migrate(ONCE, "--no-definitions", code=1)
     with brokers.there() as channel:
         assert (ready(channel, "jobs"), ready(channel, "quorate-migrate.unmoved")) == (9, 1)
 
@@ -251,7 +159,7 @@ def test_an_auto_delete_queue_survives_with_the_message_that_stays(brokers: Brok
         channel.queue_bind("jobs", "amq.fanout")
         not_text: Any = b"\xff"
         channel.basic_publish("amq.fanout", not_text, b"", pika.BasicProperties(message_id="odd"))
-    assert "the message 'odd'" in brokers.migrate(code=1)
+    assert "the message 'odd'" in brokers.migrate(ONCE, code=1)
     with brokers.there() as channel:
         wait_for("its return", lambda: ready(channel, "jobs") == 1)
     assert brokers.count_here("jobs") == 50
@@ -284,7 +192,7 @@ def test_kills_of_the_command_and_of_either_side_lose_nothing(brokers: Brokers) 
 def test_follow_takes_new_messages_and_queues_until_it_is_stopped(brokers: Brokers) -> None:
     brokers.fill("old", numbered(range(5)), QUORUM | limit_of(0))
     brokers.fill("idle", [b""], {"x-expires": 8000})
-    with brokers.start("--follow") as process:
+    with brokers.start("--follow", ONCE) as process:
         wait_for("the backlog", lambda: brokers.count_here("old") == 5)
         with brokers.there() as channel:
             channel.confirm_delivery()
@@ -533,30 +441,3 @@ def publish_compressed(vhost: str, stream: str, count: int) -> None:
         head = struct.pack(">BIQBHI", 0, 1, 1, batch_with_gzip, count, len(batch))
         send(publish, head + sized(">I", gzip.compress(batch)))
         assert receive()[:2] == b"\0\3", "it is confirmed"
-
-
-def limit_of(attempts: int) -> dict[str, Any]:
-    return {"x-delivery-limit": attempts}
-
-
-def numbered(numbers: range) -> list[bytes]:
-    return [b"%05d" % number for number in numbers]
-
-
-def ready(channel: BlockingChannel, queue: str) -> int:
-    return channel.queue_declare(queue, passive=True).method.message_count or 0
-
-
-def take_all(channel: BlockingChannel, queue: str) -> Received:
-    count = ready(channel, queue)
-    received: Received = []
-    for delivery, properties, body in channel.consume(queue, inactivity_timeout=60) if count else []:
-        assert delivery and delivery.delivery_tag, f"only {len(received)} of {count} arrived"
-        assert properties and body is not None
-        received.append((delivery, properties, body))
-        if len(received) % 100 == 0 or len(received) == count:
-            channel.basic_ack(delivery.delivery_tag, multiple=True)
-        if len(received) == count:
-            channel.cancel()
-            break
-    return received

@@ -11,8 +11,11 @@ use fe2o3_amqp_types::definitions::{Error, Fields, Handle, ReceiverSettleMode, R
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Source, Target};
 use fe2o3_amqp_types::performatives::{Attach, Close, Detach, Disposition, Flow, Performative, Transfer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
+use quorate_tls::Connector;
 use serde::Serialize;
 use serde_amqp::Value;
+use serde_amqp::described::Described;
+use serde_amqp::descriptor::Descriptor;
 use tokio::time::timeout;
 
 use super::frame::{self, NOT_AMQP};
@@ -44,7 +47,7 @@ pub struct Connection {
     events: VecDeque<Event>,
 }
 
-/// The client's handle of a link. A connection never uses one twice.
+/// The client's handle of a link. A connection uses one twice only after [`Connection::reuse_handles`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link(pub u32);
 
@@ -132,6 +135,18 @@ pub fn exchange_address(exchange: &str, key: &str) -> String {
     }
 }
 
+/// Makes the receiver of a stream begin at this offset.
+pub fn start_at_offset(attach: &mut Attach, offset: u64) {
+    const FILTER: &str = "rabbitmq:stream-offset-spec";
+    let filter = Described {
+        descriptor: Descriptor::Name(FILTER.into()),
+        value: Value::Ulong(offset),
+    };
+    if let Some(source) = &mut attach.source {
+        (source.filter.get_or_insert_default()).insert(FILTER.into(), Value::Described(Box::new(filter)));
+    }
+}
+
 fn percent_encoded(name: &str) -> PercentEncode<'_> {
     /// All but the unreserved characters of RFC 3986.
     const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
@@ -145,7 +160,12 @@ fn percent_encoded(name: &str) -> PercentEncode<'_> {
 impl Connection {
     /// Connects in plain text, logs in and begins the session.
     pub async fn open(url: &Url) -> Result<Self> {
-        let open = async { Self::open_on(dial(&url.address(), None).await?, url).await };
+        Self::open_with(url, None).await
+    }
+
+    /// The same, with TLS if there is a connector.
+    pub async fn open_with(url: &Url, tls: Option<&Connector>) -> Result<Self> {
+        let open = async { Self::open_on(dial(&url.address(), tls).await?, url).await };
         let opened = timeout(REPLY_WITHIN, Box::pin(open)).await;
         let opened = opened.unwrap_or_else(|_| Err(anyhow!("it does not answer")));
         opened.with_context(|| format!("open an AMQP 1.0 connection to {}", url.address()))
@@ -238,6 +258,13 @@ impl Connection {
         self.links.insert(link, state);
         self.send_performative(&attach, &[]);
         link
+    }
+
+    /// Begins with the first handle again, if no link is left. RabbitMQ allows 256 handles.
+    pub fn reuse_handles(&mut self) {
+        if self.links.is_empty() {
+            self.next_handle = 0;
+        }
     }
 
     /// Whether the broker has accepted a link, and has not detached it.

@@ -1,4 +1,4 @@
-//! Frames, and the extent of an encoded value.
+//! Frames, and the parts of encoded values.
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -75,4 +75,46 @@ pub(super) fn take_content<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
         _ => return None,
     };
     input.split_off(..bytes)
+}
+
+/// The encoded values in a list or a map. Any other value has none.
+pub(super) fn elements(mut value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let head_bytes = value.first().and_then(|code| compound_head_bytes(*code));
+    value = head_bytes
+        .and_then(|bytes| value.get(bytes..))
+        .unwrap_or_default();
+    std::iter::from_fn(move || take_value(&mut value))
+}
+
+/// The bytes before the first element of a list or a map with this format code.
+pub(super) fn compound_head_bytes(code: u8) -> Option<usize> {
+    match code >> 4 {
+        0xc => Some(3),
+        0xd => Some(9),
+        _ => None,
+    }
+}
+
+/// The keys of a map, each as its content, with their encoded values.
+pub(super) fn entries(map: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let mut values = elements(map);
+    std::iter::from_fn(move || Some((take_content(&mut values.next()?)?, values.next()?)))
+}
+
+/// The content of a string, a symbol or a binary.
+pub(super) fn text(mut value: &[u8]) -> Option<&[u8]> {
+    value.first().filter(|code| matches!(*code >> 4, 0xa | 0xb))?;
+    take_content(&mut value)
+}
+
+/// An integer or a timestamp that is not negative.
+pub(super) fn number(mut value: &[u8]) -> Option<u64> {
+    let is_signed = match value.first()? {
+        0x43 | 0x44 | 0x50 | 0x52 | 0x53 | 0x60 | 0x70 | 0x80 => false,
+        0x51 | 0x54 | 0x55 | 0x61 | 0x71 | 0x81 | 0x83 => true,
+        _ => return None,
+    };
+    let mut content = take_content(&mut value)?;
+    let is_negative = is_signed && content[0] >= 0x80;
+    (!is_negative).then(|| content.get_uint(content.len()))
 }

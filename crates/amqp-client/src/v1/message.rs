@@ -1,5 +1,7 @@
 //! The sections of a message.
 
+use std::time::Duration;
+
 use bytes::{BufMut as _, Bytes};
 use fe2o3_amqp_types::messaging::Header;
 use serde_amqp::Value;
@@ -9,8 +11,18 @@ use super::{Link, frame};
 
 /// The descriptors of sections. Both brokers write them as small numbers.
 const HEADER: [u8; 3] = [0, 0x53, 0x70];
-const ANNOTATIONS: [u8; 3] = [0, 0x53, 0x72];
-const DATA: [u8; 3] = [0, 0x53, 0x75];
+pub(super) const ANNOTATIONS: [u8; 3] = [0, 0x53, 0x72];
+pub(super) const PROPERTIES: [u8; 3] = [0, 0x53, 0x73];
+pub(super) const APPLICATION_PROPERTIES: [u8; 3] = [0, 0x53, 0x74];
+pub(super) const DATA: [u8; 3] = [0, 0x53, 0x75];
+/// The places of fields in the header and in the properties.
+const TTL: usize = 2;
+const FIRST_ACQUIRER: usize = 3;
+const MESSAGE_ID: usize = 0;
+const USER_ID: usize = 1;
+pub(super) const NULL: &[u8] = &[0x40];
+const TRUE: [&[u8]; 2] = [&[0x41], &[0x56, 1]];
+const LIST: u8 = 0xd0;
 /// A header's list with only `durable`.
 const DURABLE: [u8; 4] = [0xc0, 2, 1, 0x41];
 /// The format code of a binary with a size of four bytes.
@@ -74,28 +86,148 @@ impl Delivery {
     /// The content of the first data section.
     #[must_use]
     pub fn body(&self) -> Option<Bytes> {
-        let content = frame::take_content(&mut &self.section(DATA)?[DATA.len()..])?;
+        let content = frame::take_content(&mut self.section(DATA)?)?;
         Some(self.sections.slice_ref(content))
+    }
+
+    /// The body that a consumer of AMQP 0-9-1 gets: the contents of the data sections, or else the encoded body and footer.
+    #[must_use]
+    pub fn payload(&self) -> Bytes {
+        let body = || self.all_sections().skip_while(|(code, _)| *code < DATA[2]);
+        let data = body().filter(|(code, _)| *code == DATA[2]);
+        let contents = data.filter_map(|(_, section)| frame::text(value_of(section)?));
+        match Vec::from_iter(contents)[..] {
+            [] => {
+                let bytes: usize = body().map(|(_, section)| section.len()).sum();
+                self.sections.slice(self.sections.len() - bytes..)
+            }
+            [only] => self.sections.slice_ref(only),
+            ref several => several.concat().into(),
+        }
     }
 
     /// The header section.
     #[must_use]
     pub fn header(&self) -> Option<Header> {
-        serde_amqp::from_slice(self.section(HEADER)?).ok()
+        let (_, section) = self.all_sections().find(|(code, _)| *code == HEADER[2])?;
+        serde_amqp::from_slice(section).ok()
+    }
+
+    /// The field of the header: the message's own TTL.
+    #[must_use]
+    pub fn ttl(&self) -> Option<Duration> {
+        frame::number(self.field(HEADER, TTL)?).map(Duration::from_millis)
+    }
+
+    /// The field of the header. It is false for a redelivery and for a dead letter.
+    #[must_use]
+    pub fn is_first_acquirer(&self) -> bool {
+        self.field(HEADER, FIRST_ACQUIRER)
+            .is_some_and(|value| TRUE.contains(&value))
+    }
+
+    /// The property, if it is a string or a binary.
+    #[must_use]
+    pub fn message_id(&self) -> Option<&[u8]> {
+        frame::text(self.field(PROPERTIES, MESSAGE_ID)?)
     }
 
     /// The message annotation of that name.
     #[must_use]
     pub fn annotation(&self, name: &str) -> Option<Value> {
-        let map = &self.section(ANNOTATIONS)?[ANNOTATIONS.len()..];
-        let annotations: OrderedMap<Value, Value> = serde_amqp::from_slice(map).ok()?;
-        annotations.get(&Value::Symbol(name.into())).cloned()
+        serde_amqp::from_slice(self.encoded_annotation(name)?).ok()
     }
 
-    fn section(&self, descriptor: [u8; 3]) -> Option<&[u8]> {
-        let mut rest = &self.sections[..];
-        std::iter::from_fn(|| frame::take_value(&mut rest)).find(|section| section.starts_with(&descriptor))
+    /// The message annotation of that name, if it is a string, a symbol or a binary. It need not be UTF-8.
+    #[must_use]
+    pub fn text_annotation(&self, name: &str) -> Option<Bytes> {
+        Some(
+            self.sections
+                .slice_ref(frame::text(self.encoded_annotation(name)?)?),
+        )
     }
+
+    /// The message annotation of that name, if it is an integer that is not negative.
+    #[must_use]
+    pub fn number_annotation(&self, name: &str) -> Option<u64> {
+        frame::number(self.encoded_annotation(name)?)
+    }
+
+    /// The sections with which `user` may publish the message. A broker refuses the `user-id` of another user.
+    #[must_use]
+    pub fn sections_for(&self, user: &str) -> Vec<u8> {
+        let claimed = self.field(PROPERTIES, USER_ID).and_then(frame::text);
+        let mut sections = Vec::with_capacity(self.sections.len());
+        for (code, section) in self.all_sections() {
+            if code != PROPERTIES[2] || claimed.is_none_or(|it| it == user.as_bytes()) {
+                sections.put_slice(section);
+                continue;
+            }
+            let mut fields = Vec::from_iter(frame::elements(value_of(section).unwrap_or_default()));
+            if let Some(claimed) = fields.get_mut(USER_ID) {
+                *claimed = NULL;
+            }
+            let content = fields.concat();
+            sections.put_slice(&PROPERTIES);
+            sections.put_u8(LIST);
+            sections.put_u32(4 + content.len() as u32);
+            sections.put_u32(fields.len() as u32);
+            sections.put_slice(&content);
+        }
+        sections
+    }
+
+    fn encoded_annotation(&self, name: &str) -> Option<&[u8]> {
+        let found = frame::entries(self.section(ANNOTATIONS)?).find(|(key, _)| *key == name.as_bytes());
+        found.map(|(_, value)| value)
+    }
+
+    fn field(&self, descriptor: [u8; 3], place: usize) -> Option<&[u8]> {
+        frame::elements(self.section(descriptor)?).nth(place)
+    }
+
+    /// The encoded value of the first section of this kind.
+    fn section(&self, descriptor: [u8; 3]) -> Option<&[u8]> {
+        let (_, section) = self.all_sections().find(|(code, _)| *code == descriptor[2])?;
+        value_of(section)
+    }
+
+    /// Each whole section, with the number of its kind.
+    pub(super) fn all_sections(&self) -> impl Iterator<Item = (u8, &[u8])> {
+        let mut rest = &self.sections[..];
+        std::iter::from_fn(move || {
+            let section = frame::take_value(&mut rest)?;
+            Some((code_of(frame::take_value(&mut section.get(1..)?)?)?, section))
+        })
+    }
+}
+
+/// The number of a section's descriptor. A publisher may also write it in full, or as a name.
+fn code_of(descriptor: &[u8]) -> Option<u8> {
+    const NAMES: [&str; 9] = [
+        "amqp:header:list",
+        "amqp:delivery-annotations:map",
+        "amqp:message-annotations:map",
+        "amqp:properties:list",
+        "amqp:application-properties:map",
+        "amqp:data:binary",
+        "amqp:amqp-sequence:list",
+        "amqp:amqp-value:*",
+        "amqp:footer:map",
+    ];
+    match frame::text(descriptor) {
+        Some(given) => (HEADER[2]..)
+            .zip(NAMES)
+            .find_map(|(code, name)| (name.as_bytes() == given).then_some(code)),
+        None => frame::number(descriptor)?.try_into().ok(),
+    }
+}
+
+/// The encoded value of a section.
+pub(super) fn value_of(section: &[u8]) -> Option<&[u8]> {
+    let mut value = section.get(1..)?;
+    frame::take_content(&mut value)?;
+    Some(value)
 }
 
 #[cfg(test)]

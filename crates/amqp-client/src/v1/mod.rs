@@ -7,8 +7,9 @@ mod connection;
 mod frame;
 mod handshake;
 mod message;
+mod origin;
 
-pub use connection::{Connection, Event, Link, Refusal, exchange_address, queue_address};
+pub use connection::{Connection, Event, Link, Refusal, exchange_address, queue_address, start_at_offset};
 pub use fe2o3_amqp_types as types;
 pub use message::{Delivery, Message};
 pub use serde_amqp::{Value, to_vec};

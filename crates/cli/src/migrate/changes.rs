@@ -15,9 +15,6 @@ const GENERAL: [&str; 2] = [
      here a message expires anywhere in its queue, not only at the head",
 ];
 
-const OF_AMQP1: &str = "messages are read over AMQP 0-9-1, so one of AMQP 1.0 arrives converted, without properties such as its subject; \
-                        to keep those, let its consumers empty its queue on RabbitMQ";
-
 /// How to copy a stream that has more messages on RabbitMQ than its retention keeps here.
 pub(super) const RAISE_RETENTION: &str = "run this command with --no-messages, raise the stream's max-bytes and max-age here, \
      in its policy if that has them, and then run it with --no-definitions";
@@ -43,9 +40,6 @@ pub(super) async fn note_all(
         {
             report.note(format!("{} {change}", queue.label()));
         }
-    }
-    if selection.source.is_version_4_or_later() && !queues.is_empty() {
-        report.note(OF_AMQP1.to_owned());
     }
     if report.is_dry_run() && !queues.is_empty() {
         for change in GENERAL {

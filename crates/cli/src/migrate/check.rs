@@ -58,7 +58,7 @@ pub(super) async fn broker(
         .get("connections?columns=vhost,protocol,client_properties.product")
         .await?;
     for vhost in BTreeSet::from_iter(queues.iter().map(|queue| &queue.vhost)) {
-        match source.connection(vhost).await {
+        match source.connections(vhost).await {
             Ok(connection) => source.keep(vhost, connection),
             Err(refusal)
                 if matches!(
@@ -206,6 +206,9 @@ pub(super) async fn backlog(
             ));
         } else if size > body_bytes_max {
             report.note(format!("{label} has {}, and RabbitMQ does not report its largest message; one above {limit} would stay", bytes(size)));
+        }
+        if let Some(why) = queue.why_unreadable(selection.source).filter(|_| count > 0) {
+            report.obstacle(format!("{label}: {why}"));
         }
         if let Some(count @ 1..) = queue.withheld_count() {
             report.obstacle(format!("{label}: {}", remainder::withheld(count, &queue)));

@@ -6,12 +6,12 @@
 
 use std::time::Duration;
 
-use quorate_amqp_client::Delivery;
 use tokio::time::Instant;
 
 use super::drain::{Problem, ProblemKind};
 use super::reader::Reader;
 use super::selection::Queue;
+use super::taken::{Fidelity, Taken};
 use crate::exit::quoted;
 
 /// A look at a message's expiration takes the message and returns it, so a busy queue is looked at only this often.
@@ -19,7 +19,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 
 pub(super) struct Delays {
     /// The queue has a dead-letter exchange, and no consumer was seen on either broker.
-    may_delay: bool,
+    pub(super) may_delay: bool,
     has_queue_ttl: bool,
     /// Some while the message that was returned may still be the queue's first.
     returned: Option<Returned>,
@@ -57,7 +57,10 @@ impl Delays {
     /// How many received messages come before the first that waits, up to `count_max`. One at the delivery limit does not wait,
     /// because it would not survive its return.
     pub(super) fn movable_count(&self, reader: &Reader, count_max: usize) -> usize {
-        let waits = |it: &Delivery| self.may_delay && it.expiration().is_some() && !reader.is_at_limit(it);
+        let waits = |it: &Taken| {
+            it.fidelity == Fidelity::Parked
+                || self.may_delay && it.expiration().is_some() && reader.can_stay(it)
+        };
         let first = reader.received.iter().take(count_max).position(waits);
         first.unwrap_or(count_max)
     }
@@ -79,7 +82,7 @@ impl Delays {
         });
     }
 
-    pub(super) fn count_moved<'a>(&mut self, moved: impl Iterator<Item = &'a Delivery>) {
+    pub(super) fn count_moved<'a>(&mut self, moved: impl Iterator<Item = &'a Taken>) {
         let with_ttl = moved.filter(|it| self.has_queue_ttl || it.expiration().is_some());
         self.restarted_count += with_ttl.count() as u64;
     }

@@ -3,16 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_amqp_client::{Closed, Delivery};
+use quorate_amqp_client::Closed;
+use quorate_amqp_client::v1::Refusal;
 use quorate_client::{Client, ImportedMessage, Overflow, PUBLISH_MESSAGES_MAX, QueueInfo, Reason};
 use tokio::time::Instant;
 
+use super::channel::Counts;
 use super::delays::{self, Delays};
 use super::pace::Pace;
-use super::reader::{BATCH_BYTES, Counts, Reader, size, stream_offset};
+use super::reader::{BATCH_BYTES, Reader};
 use super::selection::Queue;
+use super::session::is_failed_conversion;
 use super::source::{Source, describe};
 use super::stream::StreamCopy;
+use super::taken::{Fidelity, Form, Taken};
 use crate::values::{bytes, messages};
 
 /// The protocol's limit. A node may have a lower one.
@@ -28,6 +32,8 @@ pub(super) struct Drain {
     pub(super) before: Option<u64>,
     pub(super) left: Option<u64>,
     pub(super) moved: u64,
+    /// The moved messages that RabbitMQ may have converted.
+    pub(super) unsure_count: u64,
     /// Of the messages that were ready at the start of this pass, those that are neither stored nor refused.
     goal: Option<u64>,
     /// A sentence for each refused message.
@@ -41,7 +47,7 @@ pub(super) struct Drain {
     /// Some for a stream. Its counts leave out the messages that are copied already.
     pub(super) stream: Option<StreamCopy>,
     pub(super) delays: Delays,
-    /// Some while it holds messages.
+    /// Some while it holds messages, or knows how to read the next ones.
     reader: Option<Reader>,
     was_empty: bool,
     pace: Pace,
@@ -49,6 +55,8 @@ pub(super) struct Drain {
     is_at_limit: bool,
     /// A connection broke while such messages were under way.
     pub(super) may_have_lost: bool,
+    /// RabbitMQ has failed to deliver a message. That may have had another cause, or a survey may avoid it, so it is tried once more.
+    has_failed_to_deliver: bool,
     /// When this drain last postponed the queue's expiry here.
     renewed_at: Option<Instant>,
     /// Halved when a batch is refused, to find the message at fault.
@@ -95,6 +103,7 @@ impl Drain {
             before: None,
             left: None,
             moved: 0,
+            unsure_count: 0,
             goal: None,
             refused: BTreeSet::new(),
             copies: BTreeMap::new(),
@@ -104,6 +113,7 @@ impl Drain {
             pace: Pace::new(),
             is_at_limit: false,
             may_have_lost: false,
+            has_failed_to_deliver: false,
             renewed_at: None,
             batch_max: PUBLISH_MESSAGES_MAX,
         }
@@ -137,7 +147,7 @@ impl Drain {
     /// Awaits a future while the connection that holds messages stays open.
     pub(super) async fn with_keepalive<T>(&mut self, future: impl Future<Output = T>) -> T {
         match &mut self.reader {
-            Some(reader) => with_keepalive(reader, future).await,
+            Some(reader) => reader.connections.with_keepalive(future).await,
             None => future.await,
         }
     }
@@ -168,7 +178,7 @@ impl Drain {
             self.problem = Some(problem);
         }
         if let Some(reader) = self.reader.take_if(|reader| !reader.has_refused_at_limit()) {
-            reader.connection.close().await;
+            reader.connections.close().await;
         }
     }
 
@@ -176,7 +186,10 @@ impl Drain {
     pub(super) async fn oldest_offset(&mut self, source: &Source) -> Result<Option<u64>, Problem> {
         let outcome = async {
             let reader = open(&mut self.reader, source, &self.queue).await?;
-            Ok(reader.look_at_stream(None).await?.map(|(offset, _)| offset))
+            Ok(reader
+                .look_at_stream(source, &self.queue, None)
+                .await?
+                .map(|(offset, _)| offset))
         };
         let outcome = outcome.await;
         self.after(source, outcome)
@@ -211,10 +224,16 @@ impl Drain {
                 let text = "it is an auto-delete queue, and is left to its consumers there".to_owned();
                 return Err(Problem::new(ProblemKind::Blocked, text).into());
             }
+            if let Some(why) = self.queue.why_unreadable(source) {
+                return Err(Problem::new(ProblemKind::Refused, why).into());
+            }
             ready = Some(counts.ready);
         }
         let reader = self.reader.as_mut().expect("it was opened");
-        let details = with_keepalive(reader, client.queue_details(&self.queue.name)).await;
+        let details = reader
+            .connections
+            .with_keepalive(client.queue_details(&self.queue.name))
+            .await;
         let details = details.map_err(Problem::here)?;
         let (room, here) = (Room::of(&details), &details.counts);
         if here.consumers + here.leased + here.acked > 0 {
@@ -233,23 +252,29 @@ impl Drain {
                 return Err(Problem::new(ProblemKind::Refused, text).into());
             }
             let round_max = if self.is_at_limit { 1 } else { self.pace.round_max };
-            reader.begin_round(ready.min(room.count).min(round_max.into()).try_into()?);
+            let count = ready.min(room.count).min(round_max.into()).try_into()?;
+            reader.begin_round(source, &self.queue, count, None).await?;
         }
-        reader.receive().await?;
+        reader.receive(source, &self.queue, self.delays.may_delay).await?;
         if let Some(ready) = ready.filter(|_| reader.received.is_empty()) {
+            reader.settle(source, &self.queue).await?;
             let text = format!(
                 "RabbitMQ delivers none of its {}; stop its consumers there",
                 messages(ready)
             );
             return Err(Problem::new(ProblemKind::Blocked, text).into());
         }
-        let (count, largest_bytes) = (reader.received.len(), reader.received.iter().map(size).max());
+        let (count, largest_bytes) = (
+            reader.received.len(),
+            reader.received.iter().map(Taken::bytes).max(),
+        );
         self.is_at_limit = reader.has_received_at_limit();
         let stored = self.store(client, room).await;
         let reader = self.reader.as_mut().expect("it was opened");
         reader.settle(source, &self.queue).await?;
         stored?;
-        if let Some(expiration) = reader.received.front().and_then(Delivery::expiration) {
+        if let Some(first) = reader.received.front() {
+            let expiration = first.expiration().unwrap_or_default();
             self.return_waiting(source, expiration).await?;
             return Err(delays::waiting(&self.queue).into());
         }
@@ -293,7 +318,7 @@ impl Drain {
         (self.pace, self.in_doubt_since) = (Pace::new(), Some(Instant::now()));
         if let Some(mut reader) = self.reader.take_if(|reader| !reader.has_refused_at_limit()) {
             self.take_copies(&mut reader);
-            reader.connection.close().await;
+            reader.connections.close().await;
         }
         Ok(())
     }
@@ -307,22 +332,36 @@ impl Drain {
         }
         let reader = open(&mut self.reader, source, &self.queue).await?;
         if copy.is_presumed {
-            let oldest = reader.look_at_stream(None).await?.map(|(offset, _)| offset);
-            copy.check_presumed(oldest, reader.look_at_stream(copy.last_offset()).await?.as_ref());
+            let oldest = reader
+                .look_at_stream(source, &self.queue, None)
+                .await?
+                .map(|(offset, _)| offset);
+            copy.check_presumed(
+                oldest,
+                reader
+                    .look_at_stream(source, &self.queue, copy.last_offset())
+                    .await?
+                    .as_ref(),
+            );
         }
         let (is_first_batch, began) = (reader.is_between_rounds(), Instant::now());
         let asked = self.pace.round_max + 1;
         if is_first_batch {
-            reader.begin_stream_round(asked, copy.last_offset());
+            reader
+                .begin_round(source, &self.queue, asked, copy.last_offset())
+                .await?;
         }
-        reader.receive().await?;
-        let (count, largest_bytes) = (reader.received.len(), reader.received.iter().map(size).max());
+        reader.receive(source, &self.queue, false).await?;
+        let (count, largest_bytes) = (
+            reader.received.len(),
+            reader.received.iter().map(Taken::bytes).max(),
+        );
         let blocked = |text| Problem::new(ProblemKind::Blocked, text);
         if is_first_batch && copy.is_repeated(reader.received.front()).map_err(blocked)? {
             reader.mark_stored(1);
         }
         let is_short = is_first_batch && count < asked.into() && reader.has_round_ended();
-        let taken = (reader.received.iter()).map(|it| Ok((stream_offset(it)?, it.body.clone())));
+        let taken = (reader.received.iter()).map(|it| Ok((it.stream_offset()?, it.body.clone())));
         let taken = taken.collect::<anyhow::Result<Vec<_>>>()?;
         self.store(client, Room::OF_STREAM).await?;
         let copy = self.stream.as_mut().expect("the queue is a stream");
@@ -356,10 +395,14 @@ impl Drain {
                     if count == 0 {
                         return Err(Problem::full("its byte limit is reached"));
                     }
-                    let Err(error) =
-                        with_keepalive(reader, client.import_messages(&self.queue.name, batch)).await
+                    let Err(error) = reader
+                        .connections
+                        .with_keepalive(client.import_messages(&self.queue.name, batch))
+                        .await
                     else {
                         self.delays.count_moved(reader.received.range(..count));
+                        let is_unsure = |it: &&Taken| it.fidelity == Fidelity::Unsure;
+                        self.unsure_count += reader.received.range(..count).filter(is_unsure).count() as u64;
                         reader.mark_stored(count);
                         room.bytes -= bytes;
                         self.moved += count as u64;
@@ -398,9 +441,9 @@ impl Drain {
         let is_broken = outcome.as_ref().is_err_and(|error| !error.is::<Problem>());
         if let Some(mut reader) = self.reader.take() {
             self.take_copies(&mut reader);
-            match reader.is_between_rounds() && reader.held_count() == 0 {
+            match reader.is_idle() {
                 true if is_broken => {}
-                true => source.keep(&self.queue.vhost, reader.connection),
+                true => source.keep(&self.queue.vhost, reader.connections),
                 false if is_broken => {
                     self.in_doubt_since = Some(Instant::now());
                     self.may_have_lost |=
@@ -410,7 +453,12 @@ impl Drain {
             }
         }
         outcome.map_err(|error| {
-            let problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
+            let mut problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
+            if problem.kind == ProblemKind::Unreadable
+                && !std::mem::replace(&mut self.has_failed_to_deliver, true)
+            {
+                problem.kind = ProblemKind::Failed;
+            }
             if self.stream.as_ref().is_some_and(|it| !it.is_current) {
                 self.reader = None;
             }
@@ -437,19 +485,11 @@ async fn open<'a>(
     })
 }
 
-async fn with_keepalive<T>(reader: &mut Reader, future: impl Future<Output = T>) -> T {
-    tokio::select! {
-        biased;
-        output = future => output,
-        never = reader.connection.keep_alive() => match never {},
-    }
-}
-
 /// The first received messages that fit one request and the room, and their bytes.
 fn batch(reader: &Reader, queue: &Queue, room: &Room, count_max: usize) -> (Vec<ImportedMessage>, u64) {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for delivery in reader.received.iter().take(count_max) {
-        let more = bytes + size(delivery) as u64;
+        let more = bytes + delivery.bytes() as u64;
         match imported(delivery, queue, room) {
             Ok(message) if more <= room.bytes && (batch.is_empty() || more <= BATCH_BYTES as u64) => {
                 batch.push(message);
@@ -462,7 +502,7 @@ fn batch(reader: &Reader, queue: &Queue, room: &Room, count_max: usize) -> (Vec<
 }
 
 /// The error says why the message cannot be taken.
-fn imported(delivery: &Delivery, queue: &Queue, room: &Room) -> Result<ImportedMessage, String> {
+fn imported(delivery: &Taken, queue: &Queue, room: &Room) -> Result<ImportedMessage, String> {
     if delivery.body.len() as u64 > room.body_bytes_max {
         return Err(format!("the limit for a body is {}", bytes(room.body_bytes_max)));
     }
@@ -472,20 +512,27 @@ fn imported(delivery: &Delivery, queue: &Queue, room: &Room) -> Result<ImportedM
     let mut message = ImportedMessage::default();
     message.exchange = text(&delivery.exchange)?;
     message.routing_key = text(&delivery.routing_key)?;
-    message.amqp_properties = delivery.properties.clone();
-    message.body = delivery.body.clone();
-    message.has_delivery_count = delivery.redelivered && queue.is_quorum();
+    match &delivery.form {
+        Form::Basic(it) => (message.amqp_properties, message.body) = (it.properties.clone(), it.body.clone()),
+        Form::Amqp1(it) => message.amqp1_sections = it.sections.clone(),
+    }
+    message.has_delivery_count = queue.is_quorum() && delivery.is_redelivered();
     Ok(message)
 }
 
-fn name(delivery: &Delivery) -> String {
-    let id = delivery.message_id().map(String::from_utf8_lossy);
+fn name(delivery: &Taken) -> String {
+    let id = delivery.id().map(String::from_utf8_lossy);
     format!(
         "the message {}of {} bytes with the routing key '{}'",
         id.map_or_default(|id| format!("'{id}' ")),
         delivery.body.len(),
         String::from_utf8_lossy(&delivery.routing_key)
     )
+}
+
+/// Whether RabbitMQ refuses a link of AMQP 1.0 for a permission or for an exclusive consumer.
+fn is_lasting(Refusal { condition, text }: &Refusal) -> bool {
+    condition == "amqp:unauthorized-access" || text.contains("exclusive")
 }
 
 fn is_about_message(reason: Reason) -> bool {
@@ -544,6 +591,14 @@ impl Problem {
         Self::new(ProblemKind::Blocked, text)
     }
 
+    fn unreadable(version: &str) -> Self {
+        let text = format!(
+            "RabbitMQ fails to deliver a message over AMQP {version}; take that message with a client of its own version before you \
+             run this command again, because each try counts toward its delivery limit"
+        );
+        Self::new(ProblemKind::Unreadable, text)
+    }
+
     /// A failure of this cluster.
     fn here(error: quorate_client::Error) -> Self {
         match error.refusal() {
@@ -566,11 +621,12 @@ impl Problem {
             }) => ProblemKind::Refused,
             // Its other internal errors, such as those of an outage, have an explanation.
             Some(Closed { code: 541, text }) if text == "INTERNAL_ERROR" => {
-                let text = "RabbitMQ fails to deliver a message over AMQP 0-9-1, as it does for one of AMQP 1.0 with a UUID among its \
-                            properties; take that message with a client of AMQP 1.0 before you run this command again, because each try \
-                            counts toward its delivery limit";
-                return Self::new(ProblemKind::Unreadable, text.to_owned());
+                return Self::unreadable("0-9-1, as it does for one of 1.0 with a UUID among its properties");
             }
+            _ if is_failed_conversion(error) => {
+                return Self::unreadable("1.0, as it does for one of 0-9-1 with a decimal header");
+            }
+            _ if error.downcast_ref().is_some_and(is_lasting) => ProblemKind::Refused,
             _ => ProblemKind::Failed,
         };
         Self::new(kind, format!("RabbitMQ: {}", describe(error)))

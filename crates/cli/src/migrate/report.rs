@@ -169,6 +169,12 @@ impl Report {
                 messages(count)
             ));
         }
+        if let count @ 1.. = drain.unsure_count {
+            self.note(format!(
+                "{label}: {} could be read over only one version of AMQP, so RabbitMQ may have converted them from the other",
+                messages(count)
+            ));
+        }
         // An auto-delete queue may have ended with its consumer here.
         if drain.moved > 0 && on_quorate.is_none() && !drain.queue.auto_delete {
             let text = format!(

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::MigrateArgs;
 use super::report::Report;
 use super::source::Source;
+use super::taken::Version;
 use crate::exit::Failure;
 
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
@@ -301,6 +302,43 @@ impl Queue {
             "classic" | "quorum" | "stream" | "" => None,
             kind => Some(format!("Quorate has no queues of the type {kind}")),
         }
+    }
+
+    /// The version of AMQP over which its messages are read. None if a survey must find it for each. RabbitMQ stores those of a stream as
+    /// messages of 1.0.
+    pub(super) fn version(&self, source: &Source) -> Option<Version> {
+        source
+            .published_over
+            .or(self.is_stream().then_some(Version::Amqp1))
+    }
+
+    /// Why its messages cannot be read as they were published.
+    pub(super) fn why_unreadable(&self, source: &Source) -> Option<String> {
+        let retries = [
+            &self.arguments["x-delayed-retry-type"],
+            &self.effective_policy_definition["delayed-retry-type"],
+        ];
+        let why = match self.version(source) {
+            None | Some(Version::Amqp1) if self.auto_delete => {
+                let text = "a read over AMQP 1.0 would delete it, because it is an auto-delete queue; let its consumers empty it, or \
+                            name it with --queue, and add --published-over 0-9-1 if that is true of its messages";
+                return Some(text.to_owned());
+            }
+            Some(_) => return None,
+            None if self.delivery_limit(source) == Some(0) && source.counts_all_returns() => {
+                "its delivery limit is 0"
+            }
+            None if !source.counts_all_returns()
+                && retries.iter().any(|it| *it == "all" || *it == "returned") =>
+            {
+                "it delays the messages that return"
+            }
+            None => return None,
+        };
+        Some(format!(
+            "its messages cannot be read over both versions of AMQP, because {why}; name it with --queue, and add \
+             --published-over 0-9-1 or --published-over 1.0"
+        ))
     }
 
     /// The lower of its argument `x-KEY` and its policy's `KEY`. A negative value is no limit, and yields `u64::MAX`.

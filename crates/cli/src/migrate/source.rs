@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use quorate_amqp_client::{Closed, Connection};
+use quorate_amqp_client::{Closed, Connection, v1};
 use quorate_tls::{Connector, http};
 use regex_lite::Regex;
 use reqwest::StatusCode;
@@ -16,6 +16,9 @@ use tokio::time::timeout;
 
 use super::MigrateArgs;
 use super::address::{AMQP_PORTS, Address, Url};
+use super::channel::Channel;
+use super::connections::Connections;
+use super::taken::Version;
 use crate::exit::{Class, Failure};
 use crate::login::read;
 
@@ -34,12 +37,14 @@ pub(super) struct Source {
     pub(super) amqp_login: Login,
     tls: Connector,
     pub(super) overview: Overview,
+    /// The version of AMQP over which all messages were published, if that is known.
+    pub(super) published_over: Option<Version>,
     /// The candidates for AMQP. The first is the one that last accepted a connection.
     amqp: RefCell<VecDeque<Url>>,
     /// Of each policy that has one, with its vhost and pattern.
     delivery_limits: RefCell<Vec<(String, Option<Regex>, u64)>>,
     /// With their vhosts.
-    idle: RefCell<VecDeque<(String, Connection)>>,
+    idle: RefCell<VecDeque<(String, Connections)>>,
 }
 
 #[derive(Clone)]
@@ -88,6 +93,7 @@ impl Source {
             management_login,
             tls: connector(args).map_err(Failure::Usage)?,
             overview: Overview::default(),
+            published_over: args.published_over,
             amqp: RefCell::default(),
             delivery_limits: RefCell::default(),
             idle: RefCell::default(),
@@ -98,6 +104,10 @@ impl Source {
             return Err(Failure::Usage(format!(
                 "{address} is Quorate; --from takes the URL of RabbitMQ"
             )));
+        }
+        if this.is_before((4, 0)) && this.published_over.replace(Version::Basic) == Some(Version::Amqp1) {
+            let usage = "RabbitMQ 3 stores all messages as those of 0-9-1; leave out --published-over";
+            return Err(Failure::Usage(usage.to_owned()));
         }
         this.check_administrator().await?;
         this.amqp = RefCell::new(amqp.map_or_else(|| this.reported_ports(), |given| [given].into()));
@@ -185,12 +195,22 @@ impl Source {
 
     /// The delivery limit of a quorum queue that has none of its own.
     pub(super) fn default_delivery_limit(&self) -> Option<u64> {
-        self.is_version_4_or_later().then_some(20)
+        (!self.is_before((4, 0))).then_some(20)
     }
 
-    /// Such a RabbitMQ has a default delivery limit, and AMQP 1.0 built in.
-    pub(super) fn is_version_4_or_later(&self) -> bool {
-        !self.overview.rabbitmq_version.starts_with("3.")
+    /// Whether a return counts toward the delivery limit even if the consumer reports no failure.
+    pub(super) fn counts_all_returns(&self) -> bool {
+        self.is_before((4, 3))
+    }
+
+    /// Whether a consumer of AMQP 1.0 gets the `reply_to` of 0-9-1 as the address of a queue.
+    pub(super) fn has_reply_addresses(&self) -> bool {
+        !self.is_before((4, 2))
+    }
+
+    fn is_before(&self, release: (u32, u32)) -> bool {
+        let mut numbers = (self.overview.rabbitmq_version.split('.')).map(|part| part.parse().unwrap_or(0));
+        (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) < release
     }
 
     /// Reads `/api/PATH`.
@@ -240,26 +260,34 @@ impl Source {
         Ok((response.status(), http::body(response, RESPONSE_BYTES_MAX).await?))
     }
 
-    /// An idle AMQP connection to the vhost, or a new one.
-    pub(super) async fn connection(&self, vhost: &str) -> anyhow::Result<Connection> {
+    /// Idle AMQP connections to the vhost, or new ones.
+    pub(super) async fn connections(&self, vhost: &str) -> anyhow::Result<Connections> {
         let place = self.idle.borrow().iter().position(|(its, _)| its == vhost);
-        if let Some((_, connection)) = place.and_then(|place| self.idle.borrow_mut().remove(place)) {
-            return Ok(connection);
+        if let Some((_, connections)) = place.and_then(|place| self.idle.borrow_mut().remove(place)) {
+            return Ok(connections);
         }
-        self.open(vhost).await
+        Ok(Connections {
+            channel: Channel::new(self.open(vhost).await?),
+            session: None,
+        })
+    }
+
+    /// A new connection of AMQP 1.0. It goes to the node that has last accepted one of 0-9-1, whose greeting has named the cluster.
+    pub(super) async fn open_amqp1(&self, vhost: &str) -> anyhow::Result<v1::Connection> {
+        let node = self.amqp.borrow()[0].clone();
+        v1::Connection::open_with(&self.login_at(&node, vhost), node.has_tls.then_some(&self.tls)).await
+    }
+
+    fn login_at(&self, node: &Url, vhost: &str) -> quorate_amqp_client::Url {
+        let Login { user, password } = &self.amqp_login;
+        quorate_amqp_client::Url::new(&node.host, node.port, user, password, vhost)
     }
 
     /// A new AMQP connection, to the first node that accepts it.
     pub(super) async fn open(&self, vhost: &str) -> anyhow::Result<Connection> {
         let (candidates, mut first_error) = (self.amqp.borrow().clone(), None);
         for candidate in candidates {
-            let url = quorate_amqp_client::Url::new(
-                &candidate.host,
-                candidate.port,
-                &self.amqp_login.user,
-                &self.amqp_login.password,
-                vhost,
-            );
+            let url = self.login_at(&candidate, vhost);
             let options = quorate_amqp_client::Options {
                 tls: candidate.has_tls.then(|| self.tls.clone()),
                 heartbeat_seconds: HEARTBEAT_SECONDS,
@@ -281,10 +309,10 @@ impl Source {
         Err(first_error.expect("there is a candidate"))
     }
 
-    /// Keeps a connection that holds no message for the next queue.
-    pub(super) fn keep(&self, vhost: &str, connection: Connection) {
+    /// Keeps connections that hold no message for the next queue.
+    pub(super) fn keep(&self, vhost: &str, connections: Connections) {
         let mut idle = self.idle.borrow_mut();
-        idle.push_back((vhost.to_owned(), connection));
+        idle.push_back((vhost.to_owned(), connections));
         if idle.len() > IDLE_CONNECTIONS_MAX {
             idle.pop_front();
         }
@@ -297,7 +325,7 @@ impl Source {
 
     pub(super) async fn close_idle(&self) {
         let idle = self.idle.take().into_iter();
-        let closed = futures_util::future::join_all(idle.map(|(_, connection)| connection.close()));
+        let closed = futures_util::future::join_all(idle.map(|(_, connections)| connections.close()));
         let _ = timeout(CONNECT_WITHIN, closed).await;
     }
 }

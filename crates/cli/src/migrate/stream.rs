@@ -7,11 +7,12 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use quorate_amqp_client::{Delivery, STREAM_OFFSET};
+use quorate_amqp_client::STREAM_OFFSET;
 use quorate_client::{Client, ImportedMessage, StreamItem, StreamStart};
 use serde::Serialize;
 
 use super::selection::Queue;
+use super::taken::Taken;
 
 /// The ranges of one stream that are reported.
 const RANGES_MAX: usize = 100;
@@ -176,11 +177,11 @@ impl StreamCopy {
     }
 
     /// Whether the first delivery of a round is that last message. The error says why the copy cannot continue.
-    pub(super) fn is_repeated(&self, first: Option<&Delivery>) -> Result<bool, String> {
+    pub(super) fn is_repeated(&self, first: Option<&Taken>) -> Result<bool, String> {
         let Some((offset, body)) = &self.last else {
             return Ok(false);
         };
-        match first.map(|it| (it.stream_offset(), &it.body)) {
+        match first.map(|it| (it.stream_offset().ok(), &it.body)) {
             Some((Some(later), _)) if later > *offset => Ok(false),
             Some(same) if same == (Some(*offset), body) => Ok(true),
             _ => Err(format!(

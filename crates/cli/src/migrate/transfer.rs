@@ -142,9 +142,13 @@ impl<'a> Transfer<'a> {
         while !(running.is_empty() && *self.is_stopped.borrow()) {
             tokio::select! {
                 Some(drain) = running.next() => {
-                    known.borrow_mut().remove(&id(&drain.queue));
+                    // An unreadable queue is not tried again.
+                    let is_unreadable = drain.problem.as_ref().is_some_and(|it| it.kind == ProblemKind::Unreadable);
+                    if !is_unreadable {
+                        known.borrow_mut().remove(&id(&drain.queue));
+                    }
                     // Temporary queues come and go for as long as the run lasts.
-                    if drain.moved > 0 || *self.is_stopped.borrow() {
+                    if drain.moved > 0 || is_unreadable || *self.is_stopped.borrow() {
                         ended.push(drain);
                     } else {
                         self.tell(&format!("{} was deleted on RabbitMQ", drain.queue.label()));
@@ -189,6 +193,9 @@ impl<'a> Transfer<'a> {
                 Err(problem) => {
                     let has_lasted = failing_since.get_or_insert_with(Instant::now).elapsed();
                     if self.gives_up(&problem, has_lasted) {
+                        if self.args.follow && problem.kind == ProblemKind::Unreadable {
+                            self.tell(&format!("{} is given up: {problem}", drain.queue.label()));
+                        }
                         break;
                     }
                     if has_lasted >= HOLD_MAX && drain.holds_messages() {

@@ -35,7 +35,7 @@ def amqp1(rabbitmq: Path | None = None) -> Suite:
     """The tests in project/test_amqp1*.py. They start a cluster, or the RabbitMQ in that directory."""
 
     def prepare() -> Path:
-        _packages()
+        proton()
         return INTEROP
 
     def run(context: Context) -> Iterator[Result]:
@@ -43,7 +43,7 @@ def amqp1(rabbitmq: Path | None = None) -> Suite:
             "QUORATE_BIN": str(binary()),
             "INTEROP_LOGS": str(context.logs),
             "INTEROP_RABBITMQ": str(rabbitmq or ""),
-            "PYTHONPATH": os.pathsep.join(map(str, (INTEROP, INTEROP / "project", _packages()))),
+            "PYTHONPATH": os.pathsep.join(map(str, (INTEROP, INTEROP / "project", proton()))),
         }
         files = map(str, sorted(INTEROP.glob("project/test_amqp1*.py")))
         return run_pytest(context, ["-p", "amqp1_fixtures", *files], env, test_timeout_s=300)
@@ -51,14 +51,15 @@ def amqp1(rabbitmq: Path | None = None) -> Suite:
     return Suite("amqp1", "amqp1", test_count=177, timeout_s=900, prepare=prepare, run=run)
 
 
-def _packages() -> Path:
+def proton() -> Path:
+    """The directory of Qpid Proton and the other packages."""
     fetch.require("cc", "gcc")
     return fetch.python_wheels(*PACKAGES)
 
 
 def _prepare_client() -> Path:
     if checkout := os.environ.get(CHECKOUT_VARIABLE):
-        _packages()
+        proton()
         return Path(checkout).resolve()
     return INTEROP
 
@@ -69,7 +70,7 @@ def _run_client(context: Context) -> Iterator[Result]:
         print(f"  SKIPPED: set {CHECKOUT_VARIABLE} to a checkout of {repository} at {CLIENT_COMMIT}")
         return (Result(f"test {index}", Outcome.SKIPPED) for index in range(CLIENT_TEST_COUNT))
     # One test awaits the outcomes of 10,000 publishes, one after the other.
-    return run_pytest(context, CLIENT_ARGUMENTS, {"PYTHONPATH": str(_packages())}, test_timeout_s=300)
+    return run_pytest(context, CLIENT_ARGUMENTS, {"PYTHONPATH": str(proton())}, test_timeout_s=300)
 
 
 AMQP1 = amqp1()

@@ -1,5 +1,6 @@
 """The project's own tests, in tests/interop/project. Each test starts a cluster."""
 
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -7,7 +8,7 @@ from .. import fetch, helm, prometheus, providers, rabbitmq, tools
 from ..cluster import binary
 from ..paths import INTEROP
 from ..results import Result
-from . import go, java
+from . import amqp1, go, java
 from .pytest_runner import run_pytest
 from .suite import Context, Suite
 
@@ -18,6 +19,7 @@ def _suite(
     packages: dict[str, str] | None = None,
     download: Callable[[], object] | None = None,
     timeout_s: int = 900,
+    needs_proton: bool = False,
 ) -> Suite:
     """The tests in test_NAME*.py. `packages` has the Debian package of each program that they need."""
 
@@ -26,10 +28,14 @@ def _suite(
             fetch.require(program, package)
         if download:
             download()
+        if needs_proton:
+            amqp1.proton()
         return INTEROP
 
     def run(context: Context) -> Iterator[Result]:
         env = {"QUORATE_BIN": str(binary()), "INTEROP_LOGS": str(context.logs)}
+        if needs_proton:
+            env["PYTHONPATH"] = os.pathsep.join(map(str, (INTEROP, amqp1.proton())))
         files = sorted(INTEROP.glob(f"project/test_{name.replace('-', '_')}*.py"))
         return run_pytest(context, [str(file) for file in files], env, test_timeout_s=600)
 
@@ -58,7 +64,11 @@ ISSUERS = _suite(
 OPENAPI = _suite("openapi", 2)
 PAGES = _suite("pages", 6, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
 MIGRATE = _suite(
-    "migrate", 40, download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()), timeout_s=1500
+    "migrate",
+    54,
+    download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()),
+    timeout_s=1800,
+    needs_proton=True,
 )
 MOVING_IN = _suite("moving-in", 4, download=rabbitmq.install)
 POLICIES = _suite("policies", 162, download=rabbitmq.install)

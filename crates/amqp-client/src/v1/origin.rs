@@ -1,0 +1,185 @@
+//! Tells a message that was published over AMQP 1.0 from one that RabbitMQ may have converted from 0-9-1.
+//!
+//! No delivery says how it was published, and the conversion drops the headers that are tables or arrays. But it makes only some
+//! sections, properties and types. A message with anything else was published over 1.0.
+
+use super::message::{ANNOTATIONS, APPLICATION_PROPERTIES, DATA, NULL, PROPERTIES, value_of};
+use super::{Delivery, frame};
+
+/// RabbitMQ adds these annotations to messages of both versions.
+const OF_BROKER: [&[u8]; 2] = [b"x-opt-deaths", b"x-opt-rabbitmq-received-time"];
+/// The longest name or id of 0-9-1.
+const SHORT_BYTES_MAX: usize = 255;
+/// A later time is the overflow of a timestamp of 0-9-1 that was not in seconds.
+const MILLIS_MAX: u64 = 1 << 44;
+
+impl Delivery {
+    /// Whether it was certainly published over AMQP 1.0. `has_reply_addresses` says that the conversion turns `reply_to` into the
+    /// address of a queue, as it does from RabbitMQ 4.2 on.
+    #[must_use]
+    pub fn is_native(&self, has_reply_addresses: bool) -> bool {
+        let mut data_count = 0;
+        let is_converted = self.all_sections().all(|(code, section)| {
+            let value = value_of(section).unwrap_or_default();
+            match [0, 0x53, code] {
+                ANNOTATIONS => frame::entries(value).all(is_converted_annotation),
+                PROPERTIES => (frame::elements(value).enumerate()).all(|(place, field)| {
+                    field == NULL || is_converted_property(place, field, has_reply_addresses)
+                }),
+                APPLICATION_PROPERTIES => frame::entries(value).all(|(key, value)| {
+                    key.len() <= SHORT_BYTES_MAX && !key.starts_with(b"x-") && is_converted_scalar(value)
+                }),
+                DATA => {
+                    data_count += 1;
+                    true
+                }
+                other => other < ANNOTATIONS,
+            }
+        });
+        !is_converted || data_count != 1
+    }
+}
+
+fn is_converted_annotation((key, value): (&[u8], &[u8])) -> bool {
+    match key {
+        // The body is encoded sections of 1.0 then, whichever version has carried them.
+        b"x-basic-type" => frame::text(value) != Some(b"amqp-1.0"),
+        _ if OF_BROKER.contains(&key) => true,
+        _ => key.starts_with(b"x-") && key.len() <= SHORT_BYTES_MAX && is_converted_value(value),
+    }
+}
+
+fn is_converted_property(place: usize, field: &[u8], has_reply_addresses: bool) -> bool {
+    const UUID: u8 = 0x98;
+    const STRINGS: [u8; 2] = [0xa1, 0xb1];
+    let is_short = frame::text(field).is_some_and(|text| text.len() <= SHORT_BYTES_MAX);
+    match place {
+        // message-id and correlation-id
+        0 | 5 => field[0] == UUID || STRINGS.contains(&field[0]) && is_short,
+        // user-id, content-type, content-encoding and group-id
+        1 | 6 | 7 | 10 => is_short,
+        // reply-to
+        4 => frame::text(field).is_some_and(|to| to.starts_with(b"/queues/") == has_reply_addresses),
+        // creation-time
+        9 => is_converted_scalar(field),
+        _ => false,
+    }
+}
+
+/// Also for lists and maps, whose keys are symbols. It does not recurse, because a publisher chooses the depth.
+fn is_converted_value(value: &[u8]) -> bool {
+    const EMPTY_LIST: u8 = 0x45;
+    const SYMBOLS: [u8; 2] = [0xa3, 0xb3];
+    let mut rest = value;
+    while let Some(code) = rest.first() {
+        let is_nested = rest.len() < value.len();
+        if let Some(head_bytes) = frame::compound_head_bytes(*code) {
+            rest = rest.get(head_bytes..).unwrap_or_default();
+        } else if !frame::take_value(&mut rest).is_some_and(|scalar| {
+            *code == EMPTY_LIST || is_nested && SYMBOLS.contains(code) || is_converted_scalar(scalar)
+        }) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Whether 0-9-1 has this type, and all of the value.
+fn is_converted_scalar(value: &[u8]) -> bool {
+    match value[0] {
+        // A timestamp of 0-9-1 has whole seconds.
+        0x83 => frame::number(value).is_none_or(|millis| millis % 1_000 == 0 || millis > MILLIS_MAX),
+        // null and booleans
+        0x40..=0x42 | 0x56
+        // All integers but ulong
+        | 0x43 | 0x50..=0x52 | 0x54 | 0x55 | 0x60 | 0x61 | 0x70 | 0x71 | 0x81
+        // float, double, binaries and strings
+        | 0x72 | 0x82 | 0xa0 | 0xa1 | 0xb0 | 0xb1 => true,
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Link;
+    use super::*;
+
+    const BODY: &[u8] = b"\0\x53\x75\xa0\x02hi";
+
+    fn delivery(sections: &[&[u8]]) -> Delivery {
+        Delivery {
+            link: Link(0),
+            id: 0,
+            is_settled: false,
+            exceeds_credit: false,
+            sections: sections.concat().into(),
+        }
+    }
+
+    fn section(descriptor: [u8; 3], values: &[&[u8]]) -> Vec<u8> {
+        let (code, content) = (
+            if descriptor == PROPERTIES { 0xc0 } else { 0xc1 },
+            values.concat(),
+        );
+        [
+            &descriptor[..],
+            &[code, content.len() as u8 + 1, values.len() as u8],
+            &content,
+        ]
+        .concat()
+    }
+
+    #[test]
+    fn only_what_no_conversion_makes_is_native() {
+        let uuid = &[0x98; 17][..];
+        let table = &b"\xc1\x08\x02\xa3\x01a\xc0\x02\x01\x41"[..];
+        for (descriptor, values, is_native) in [
+            (
+                PROPERTIES,
+                &[uuid, b"\xa0\x01u", NULL, NULL, b"\xa1\x09/queues/q"][..],
+                false,
+            ),
+            (PROPERTIES, &[NULL, NULL, NULL, b"\xa1\x01s"], true),
+            (PROPERTIES, &[NULL, NULL, NULL, NULL, b"\xa1\x01q"], true),
+            (PROPERTIES, &[b"\x53\x07"], true),
+            (APPLICATION_PROPERTIES, &[b"\xa1\x01k", b"\x55\x07"], false),
+            (APPLICATION_PROPERTIES, &[b"\xa1\x01k", uuid], true),
+            (
+                APPLICATION_PROPERTIES,
+                &[b"\xa1\x01k", b"\x83\0\0\0\0\0\0\0\x01"],
+                true,
+            ),
+            (APPLICATION_PROPERTIES, &[b"\xa1\x03x-k", NULL], true),
+            (ANNOTATIONS, &[b"\xa3\x03x-k", table], false),
+            (
+                ANNOTATIONS,
+                &[b"\xa3\x03x-k", &[b"\xc0\x12\x01", uuid].concat()],
+                true,
+            ),
+            (ANNOTATIONS, &[b"\xa3\x01k", NULL], true),
+        ] {
+            let message = delivery(&[&section(descriptor, values), BODY]);
+            assert_eq!(message.is_native(true), is_native, "{values:x?}");
+            for bytes in 0..message.sections.len() {
+                assert!(delivery(&[&message.sections[..bytes]]).is_native(true));
+            }
+        }
+        let (value, footer) = (b"\0\x53\x77\xa1\x02hi", b"\0\x53\x78\x40");
+        for (body, payload) in [
+            (&[BODY, BODY][..], &b"hihi"[..]),
+            (&[BODY, footer], b"hi"),
+            (&[value], value),
+        ] {
+            assert!(delivery(body).is_native(true));
+            assert_eq!(delivery(body).payload(), payload);
+        }
+    }
+
+    #[test]
+    fn a_copy_has_no_user_id_of_another_user() {
+        let message = delivery(&[&section(PROPERTIES, &[b"\xa1\x01m", b"\xa0\x03ann"]), BODY]);
+        assert_eq!(message.sections_for("ann"), message.sections);
+        let anonymous = b"\0\x53\x73\xd0\0\0\0\x08\0\0\0\x02\xa1\x01m\x40";
+        assert_eq!(message.sections_for("bob"), [anonymous, BODY].concat());
+    }
+}

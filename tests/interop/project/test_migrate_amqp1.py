@@ -1,0 +1,202 @@
+"""`quorate migrate` moves each message as it was published, over either version of AMQP."""
+
+import signal
+import uuid
+from collections.abc import Iterator
+from decimal import Decimal
+from typing import Any
+
+import pika
+import pytest
+from amqp1_client import Client, data
+from migration import (
+    OVERSIZED,
+    PORT,
+    QUORUM,
+    STREAM,
+    Arguments,
+    Brokers,
+    limit_of,
+    numbered,
+    ready,
+    running_brokers,
+    take_all,
+)
+from proton import Message
+
+from harness import rabbitmq
+from harness.process import wait_for
+
+TENANT = uuid.UUID(int=7)
+# RabbitMQ drops this header for a consumer of 1.0.
+BASIC = pika.BasicProperties(headers={"limits": [1, {"soft": 2}]}, delivery_mode=2)
+FIRST: dict[str, Any] = {"rabbitmq:stream-offset-spec": "first"}
+
+
+@pytest.fixture(scope="module")
+def both() -> Iterator[Brokers]:
+    with running_brokers("amqp1", rabbitmq.install()) as brokers:
+        yield brokers
+
+
+@pytest.fixture
+def brokers(both: Brokers, request: pytest.FixtureRequest) -> Brokers:
+    return both.in_vhost_of(request)
+
+
+@pytest.mark.parametrize(
+    ("queue", "arguments"),
+    [
+        ("classic", {}),
+        ("quorum", QUORUM | limit_of(2)),
+        ("unlimited", QUORUM | limit_of(-1)),
+        ("single", QUORUM | {"x-single-active-consumer": True}),
+    ],
+)
+def test_a_mixed_queue_keeps_its_order(brokers: Brokers, queue: str, arguments: Arguments) -> None:
+    brokers.fill(queue, [], arguments)
+    is_native = [number % 7 in (0, 1, 4) for number in range(200)]
+    with brokers.there() as channel, client(brokers, PORT) as there:
+        channel.confirm_delivery()
+        sender = there.sender(f"/queues/{queue}")
+        for number, body in enumerate(numbered(range(200))):
+            if is_native[number]:
+                sender.publish(native(body))
+            else:
+                channel.basic_publish("", queue, body, BASIC)
+    # A quorum queue keeps returned messages in a list of their own.
+    with client(brokers, PORT) as there:
+        assert len(there.receiver(f"/queues/{queue}").drain(50)) == 50
+
+    assert "may have converted" not in brokers.migrate(f"--queue={queue}")
+    with brokers.here() as channel, client(brokers) as here:
+        receiver = here.receiver(f"/queues/{queue}")
+        for number, body in enumerate(numbered(range(200))):
+            if is_native[number]:
+                (received,) = receiver.drain(1)
+                assert bare(received.encoded) == bare(native(body).encode())
+                assert "x-delivery-count" not in received.message.annotations
+            else:
+                assert channel.basic_get(queue)[1:] == (BASIC, body)
+
+
+def test_a_stream_keeps_the_properties_of_amqp_1(brokers: Brokers) -> None:
+    brokers.fill("events", [b"basic"], STREAM)
+    messages = [native(b"data"), Message("value", subject="text")]
+    for message in messages:
+        with client(brokers, PORT) as there:
+            there.sender("/queues/events").publish(message)
+        brokers.migrate()
+    assert "moved 0 messages" in brokers.migrate()
+    with client(brokers) as here:
+        receiver = here.receiver("/queues/events", filters=FIRST)
+        assert receiver.receive().body == b"basic"
+        assert [bare(receiver.receive().encoded) for _ in messages] == [bare(it.encode()) for it in messages]
+
+
+def test_more_rounds_than_rabbitmq_has_handles(brokers: Brokers) -> None:
+    brokers.fill("jobs", numbered(range(300)), QUORUM | limit_of(1))
+    brokers.migrate()
+    assert brokers.bodies_here("jobs") == numbered(range(300))
+
+
+def test_a_decimal_header_is_read_over_0_9_1(brokers: Brokers) -> None:
+    priced = pika.BasicProperties(headers={"price": Decimal("1.5")}, delivery_mode=2)
+    expected = [(priced if number % 9 == 4 else BASIC, b"%d" % number) for number in range(100)]
+    brokers.fill("jobs", [], QUORUM | limit_of(2))
+    with brokers.there() as channel:
+        channel.confirm_delivery()
+        for properties, body in expected:
+            channel.basic_publish("", "jobs", body, properties)
+    assert "may have converted" in brokers.migrate()
+    with brokers.here() as channel:
+        assert [(properties, body) for _, properties, body in take_all(channel, "jobs")] == expected
+
+
+def test_a_message_with_no_attempt_left_is_moved_and_counted(brokers: Brokers) -> None:
+    brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(1))
+    with brokers.there() as channel:
+        channel.basic_get("jobs")
+    assert "1 message could be read over only one version" in brokers.migrate()
+    assert brokers.bodies_here("jobs") == numbered(range(5))
+
+
+def test_an_oversized_message_stays_as_it_was_published(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM | limit_of(2))
+    with brokers.there() as channel, client(brokers, PORT) as there:
+        channel.confirm_delivery()
+        channel.basic_publish("", "jobs", OVERSIZED, BASIC)
+        there.sender("/queues/jobs").publish(native(OVERSIZED), native(b"behind"))
+    for _ in range(4):
+        assert "left on RabbitMQ: 2" in brokers.migrate(code=1)
+    assert brokers.bodies_here("jobs") == [b"behind"]
+    with client(brokers, PORT) as there:
+        subjects = [it.message.subject for it in there.receiver("/queues/jobs").drain()]
+    assert sorted(subjects, key=bool) == [None, "order.created"]
+
+
+@pytest.mark.parametrize("queue", ["unreturnable", "temporary"])
+def test_a_queue_that_cannot_be_read_twice_needs_its_version(brokers: Brokers, queue: str) -> None:
+    is_temporary = queue == "temporary"
+    brokers.fill(queue, [b"job"], {} if is_temporary else QUORUM | limit_of(0), auto_delete=is_temporary)
+    assert "--published-over" in brokers.migrate(f"--queue={queue}", "--dry-run", code=1)
+    output = brokers.migrate(f"--queue={queue}", code=1)
+    assert "--published-over" in output and "left on RabbitMQ: 1" in output
+    brokers.migrate(f"--queue={queue}", "--published-over=0-9-1")
+    assert brokers.bodies_here(queue) == [b"job"]
+
+
+def test_the_wrong_version_uses_two_attempts(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM | limit_of(2))
+    with client(brokers, PORT) as there:
+        there.sender("/queues/jobs").publish(native(b"job"))
+    with brokers.start("--follow", "--published-over=0-9-1") as process:
+        wait_for("the failure", lambda: "is given up" in process.output())
+        brokers.fill("later", [b""])
+        wait_for("a later listing", lambda: brokers.count_here("later") == 1)
+        process.stop(signal.SIGINT, grace_s=60)
+        assert process.status() == 1
+    with brokers.there() as channel:
+        assert ready(channel, "jobs") == 1
+    brokers.migrate("--published-over=1.0")
+    assert brokers.bodies_here("jobs") == [b"job"]
+
+
+def test_a_consumer_on_rabbitmq_shares_the_messages(brokers: Brokers) -> None:
+    expected = numbered(range(3000))
+    brokers.fill("jobs", expected, QUORUM)
+    consumed = []
+    with brokers.start("--follow") as process, brokers.there() as channel:
+        wait_for("the start", lambda: "following" in process.output())
+        channel.basic_qos(prefetch_count=5)
+        for delivery, _, body in channel.consume("jobs", inactivity_timeout=0.1):
+            if delivery and delivery.delivery_tag:
+                consumed.append(body)
+                channel.basic_ack(delivery.delivery_tag)
+            elif len(consumed) + brokers.count_here("jobs") >= len(expected):
+                break
+    assert sorted(filter(None, consumed + brokers.bodies_here("jobs"))) == expected
+
+
+def test_a_large_backlog_of_amqp_1_is_read_once(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM | limit_of(0))
+    with client(brokers, PORT) as there:
+        sender = there.sender("/queues/jobs")
+        for body in numbered(range(2999)):
+            sender.send(native(body))
+        sender.publish(native(b"02999"))
+    brokers.migrate("--published-over=1.0")
+    assert brokers.bodies_here("jobs") == numbered(range(3000))
+
+
+def client(brokers: Brokers, port: int | None = None) -> Client:
+    return Client(port or brokers.cluster.nodes[0].amqp_port, hostname=f"vhost:{brokers.vhost}")
+
+
+def native(body: bytes) -> Message:
+    return data(body, subject="order.created", group_sequence=3, properties={"tenant": TENANT})
+
+
+def bare(encoded: bytes) -> bytes:
+    """The sections from the properties on."""
+    return encoded[encoded.index(b"\0\x53\x73") :]
