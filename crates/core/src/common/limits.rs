@@ -91,6 +91,8 @@ pub const YIELD_DOUBLINGS_MAX: u32 = 12;
 pub const DEFERRAL_TOKENS_MAX: usize = 256;
 /// The annotations of a message may grow to this many bytes also during an alarm, or at a byte quota.
 pub const ANNOTATIONS_BYTES_MIN: usize = 512;
+/// The same for their number, because each takes far more memory than its few bytes.
+pub const ANNOTATIONS_MIN: usize = 4;
 /// Most annotations of one message.
 pub const ANNOTATIONS_MAX: usize = 64;
 /// Most bytes of the annotations of one message, keys and values together: 16 KiB. Every node keeps them in memory.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::delivery::deferral::DEFERRAL_TOKEN;
 use crate::ids::QueueId;
 use crate::legacy::{OldRule, Rules};
-use crate::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_BYTES_MIN, ANNOTATIONS_MAX};
+use crate::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_BYTES_MIN, ANNOTATIONS_MAX, ANNOTATIONS_MIN};
 use crate::machine::state_machine::StateMachine;
 use crate::outcome::Rejection;
 use crate::queue::{Record, Tally, invalid};
@@ -46,14 +46,14 @@ pub fn annotation_bytes(annotations: &Annotations) -> usize {
         .sum()
 }
 
-/// Keeps a deferral token and the shortest annotations, up to [`ANNOTATIONS_MAX`] and these bytes. Returns the names of the others.
-pub fn keep_shortest(annotations: &mut Annotations, bytes_max: usize) -> Vec<String> {
+/// Keeps a deferral token and the shortest annotations, up to this number and these bytes. Returns the names of the others.
+pub fn keep_shortest(annotations: &mut Annotations, count_max: usize, bytes_max: usize) -> Vec<String> {
     let mut by_length = Vec::from_iter(std::mem::take(annotations));
     by_length.sort_by_key(|(key, value)| (key != DEFERRAL_TOKEN, key.len() + value.len()));
     let (mut bytes, mut left_out) = (0, Vec::new());
     for (key, value) in by_length {
         bytes += key.len() + value.len();
-        match bytes <= bytes_max && annotations.len() < ANNOTATIONS_MAX {
+        match bytes <= bytes_max && annotations.len() < count_max {
             true => drop(annotations.insert(key, value)),
             false => left_out.push(key),
         }
@@ -70,17 +70,17 @@ impl StateMachine {
         }
         let mut merged =
             (self.record(queue, position).annotations()).map_or_default(|old| Annotations::clone(old));
-        let before = annotation_bytes(&merged);
+        let (before, count_max) = (annotation_bytes(&merged), merged.len().max(ANNOTATIONS_MIN));
         merged.extend(new.clone());
         if check_annotations(&merged).is_err() {
             merged.clone_from(new);
         }
         let (after, bytes_max) = (annotation_bytes(&merged), before.max(ANNOTATIONS_BYTES_MIN));
         let has_room = self.rules.has(OldRule::AnnotationsUncounted)
-            || after <= bytes_max
-            || self.is_within_copy_limits(queue, (after - before) as u64);
+            || after <= bytes_max && merged.len() <= count_max
+            || self.is_within_copy_limits(queue, after.saturating_sub(before) as u64);
         if !has_room {
-            keep_shortest(&mut merged, bytes_max);
+            keep_shortest(&mut merged, count_max, bytes_max);
         }
         self.change_annotations(queue, position, |annotations| *annotations = merged);
         if !self.rules.has(OldRule::AnnotationsRouteNothing) {

@@ -205,7 +205,7 @@ impl StateMachine {
             position,
             bytes: match queue.head.settings.bytes_max {
                 0 => record.content_bytes - record.properties_bytes,
-                _ => record.content_bytes,
+                _ => Tally::of(record).bytes as u32,
             },
         });
         let mut is_needed = excess.needs();

@@ -194,6 +194,10 @@ impl StateMachine {
             };
             Some(Box::new(letter.with_times(wall)))
         });
+        let counted = letter
+            .as_ref()
+            .filter(|_| !self.rules.has(OldRule::AnnotationsUncounted));
+        let annotation_bytes = counted.map_or(0, |letter| annotation_bytes(&letter.annotations));
         let details = Details {
             entered_at: wall(self.now),
             published_at: wall(record.published_at),
@@ -204,7 +208,7 @@ impl StateMachine {
             offset: 0,
             ordinal: 0,
             count: 1,
-            bytes: content.bytes,
+            bytes: content.bytes + annotation_bytes as u32,
             at: self.now,
             content,
             details: Some(details),

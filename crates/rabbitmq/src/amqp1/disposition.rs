@@ -4,7 +4,9 @@
 //! shortened or left out, and a note says so.
 
 use bytes::Bytes;
-use quorate_node::types::{ANNOTATIONS_BYTES_MAX, Annotations, DEFERRAL_TOKEN, Timestamp, keep_shortest};
+use quorate_node::types::{
+    ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX, Annotations, DEFERRAL_TOKEN, Timestamp, keep_shortest,
+};
 use serde_amqp::Value;
 
 use super::inbound::delivery_time;
@@ -117,7 +119,7 @@ impl Outcome {
 impl Details {
     /// Keeps the shortest annotations, up to these bytes. `why` completes the note on the others.
     pub fn shorten(&mut self, bytes_max: usize, why: &str) {
-        let left_out = keep_shortest(&mut self.annotations, bytes_max);
+        let left_out = keep_shortest(&mut self.annotations, ANNOTATIONS_MAX, bytes_max);
         self.note(&left_out, &format!("left out {why}"));
     }
 

@@ -9,7 +9,7 @@ use quorate_core::command::{
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::ShardId;
-use quorate_core::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX};
+use quorate_core::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX, ANNOTATIONS_MIN};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::stream::Start;
 
@@ -189,4 +189,29 @@ fn those_that_are_left_out_count_no_bytes() {
         log.settle(&held, &Verdict::Annotate(with_bytes(key, 400)));
     }
     assert_eq!(log.counts("jobs").bytes, 1 + 400);
+}
+
+#[test]
+fn during_an_alarm_few_are_kept_however_short_they_are() {
+    let (mut log, held) = in_alarm(Annotations::new());
+    log.settle(&held, &Verdict::Annotate(with_keys("a", ANNOTATIONS_MAX)));
+    let kept = log.broker.lease_details(held[0].token).unwrap().annotations;
+    assert_eq!(kept.len(), ANNOTATIONS_MIN);
+}
+
+#[test]
+fn a_stream_counts_those_of_a_dead_letter() {
+    let mut log = Log::new();
+    log.declare("dead", stream());
+    log.declare("jobs", patch!(dead_letter_queue: Some(queue("dead"))));
+    log.publish("jobs", &[0]);
+    let held = [log.get("jobs").unwrap()];
+    log.settle(&held, &Verdict::Annotate(with_bytes("a", 100)));
+    log.settle(
+        &held,
+        &Verdict::Reject {
+            reason: String::new(),
+        },
+    );
+    assert_eq!(log.counts("dead").bytes, 101);
 }
