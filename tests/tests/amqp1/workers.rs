@@ -183,6 +183,24 @@ async fn a_claim_fetches_a_deferred_message_from_any_partition() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn served_claims_do_not_add_up() -> Result<()> {
+    let (cluster, client) = with_quorum_queue().await?;
+    client.publish(QUEUE, "job").await?;
+    let (mut connection, link) = receiver(&cluster).await?;
+    connection.flow(link, 1, false);
+    for token in (0..300).map(|number: u32| number.to_string()) {
+        let delivery = next_delivery(&mut connection).await?;
+        let annotations = [
+            ("x-opt-deferral-token", token.as_str().into()),
+            ("x-opt-delivery-time", Value::Timestamp(in_an_hour()?.into())),
+        ];
+        connection.settle(delivery.id..=delivery.id, modified(false, annotations));
+        connection.claim(link, 1, &token);
+    }
+    next_delivery(&mut connection).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn over_0_9_1_a_delivery_time_delays_and_only_a_reject_counts() -> Result<()> {
     let (cluster, client) = with_quorum_queue().await?;
     let (_connection, channel) = cluster.channel(0).await?;

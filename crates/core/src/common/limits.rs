@@ -87,8 +87,8 @@ pub const STRICT_PRIORITY_DEFAULT: u8 = 4;
 pub const RETURN_YIELD: Millis = Millis(1_000);
 /// That wait doubles with each further timeout, up to about an hour.
 pub const YIELD_DOUBLINGS_MAX: u32 = 12;
-/// Most tokens that one command claims deferred messages by.
-pub const DEFERRAL_TOKENS_MAX: usize = 256;
+/// Most deferred messages that one claim makes ready.
+pub const CLAIMED_MAX: usize = 256;
 /// The annotations of a message may grow to this many bytes also during an alarm, or at a byte quota.
 pub const ANNOTATIONS_BYTES_MIN: usize = 512;
 /// The same for their number, because each takes far more memory than its few bytes.

@@ -434,6 +434,7 @@ impl StateMachine {
         };
         self.change(id, position, |record| {
             record.grants = record.grants.saturating_add(1);
+            record.flags.set_deferred(false);
             record.state = State::Leased(Box::new(lease));
         });
         let queue = self.existing_queue_mut(id);

@@ -240,5 +240,7 @@ old_rules! {
         AnnotationsRouteNothing,
         /// A declare cannot choose the first offset of a stream.
         InitialOffsetIgnored,
+        /// No message can be claimed by a deferral token.
+        NoDeferrals,
     }
 }

@@ -488,9 +488,9 @@ impl StateMachine {
             Command::GetDeferred {
                 session,
                 queue,
-                tokens,
+                token,
                 lease,
-            } => self.get_deferred(*session, queue, tokens, *lease),
+            } => self.get_deferred(*session, queue, token, *lease),
             Command::SetSharedCredit {
                 session,
                 group,

@@ -116,8 +116,8 @@ impl StateMachine {
             | Command::ChangeShard(ShardChange::Recovered) => {
                 of_objects(self.queues.len() + self.sessions.by_id.len())
             }
-            Command::GetDeferred { queue, tokens, .. } => {
-                (self.names.get(queue)).map_or(0, |id| of_objects(self.deferred_under(*id, tokens).len()))
+            Command::GetDeferred { queue, token, .. } => {
+                (self.names.get(queue)).map_or(0, |id| of_objects(self.deferred_under(*id, token).len()))
             }
             Command::Operate { messages, .. } => of_objects(messages.len()),
             Command::RouteLetters { letters, .. } => of_objects(letters.len()),

@@ -83,6 +83,9 @@ impl StateMachine {
             keep_shortest(&mut merged, count_max, bytes_max);
         }
         self.change_annotations(queue, position, |annotations| *annotations = merged);
+        if new.contains_key(DEFERRAL_TOKEN) && !self.rules.has(OldRule::NoDeferrals) {
+            self.change(queue, position, |record| record.flags.set_deferred(true));
+        }
         if !self.rules.has(OldRule::AnnotationsRouteNothing) {
             // The leader reads them again, with these annotations.
             self.existing_queue_mut(queue).fields.remove(position);

@@ -41,13 +41,14 @@ pub(crate) struct Record {
     pub(crate) extra: Option<Arc<Extra>>,
 }
 
-/// Two flags of a record in one byte. The first has the encoding of the `bool` that machine version 6 has in their place.
+/// The flags of a record in one byte. The first has the encoding of the `bool` that machine version 6 has in their place.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Flags(u8);
 
 impl Flags {
     const SHARED: u8 = 1;
     const LOWEST: u8 = 2;
+    const DEFERRED: u8 = 4;
 
     pub(crate) fn new(is_lowest: bool) -> Self {
         Self(if is_lowest { Self::LOWEST } else { 0 })
@@ -60,6 +61,15 @@ impl Flags {
 
     pub(crate) fn set_shared(&mut self, is_shared: bool) {
         self.0 = self.0 & !Self::SHARED | if is_shared { Self::SHARED } else { 0 };
+    }
+
+    /// Whether the holder of its last lease has given it a deferral token.
+    pub(crate) fn is_deferred(self) -> bool {
+        self.0 & Self::DEFERRED != 0
+    }
+
+    pub(crate) fn set_deferred(&mut self, is_deferred: bool) {
+        self.0 = self.0 & !Self::DEFERRED | if is_deferred { Self::DEFERRED } else { 0 };
     }
 
     /// See [`NewMessage::is_lowest`](crate::command::NewMessage::is_lowest).

@@ -2,12 +2,12 @@
 //!
 //! The tokens stay here until they have no message left, or the link uses them again. So a claim ends with its link, and the messages stay deferred.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use fe2o3_amqp_types::performatives::Flow;
 use quorate_node::connection::Connection as Handle;
-use quorate_node::types::DEFERRAL_TOKENS_MAX;
 use quorate_rabbitmq::amqp1::{TOKEN_BYTES_MAX, deferral_token, text};
 use serde_amqp::Value;
 use serde_amqp::primitives::Symbol;
@@ -20,14 +20,16 @@ use crate::error::{Fault, Result};
 
 /// The capability of a link, and the property of its flows.
 pub(super) const DEFERRAL_TOKENS: &str = "rabbitmq:deferral-tokens";
+/// The open claims of a link, besides the first. That may have been served, and ends only when a fetch finds nothing.
+const CLAIMS_MAX: usize = 256;
 
 #[derive(Default)]
 pub(super) struct Claims {
     /// Encoded, in the order in which they were claimed.
-    tokens: Vec<Bytes>,
+    tokens: VecDeque<Bytes>,
     is_fetching: bool,
-    /// How many of the tokens end if the running fetch finds nothing.
-    searched: usize,
+    /// The first token ends if the running fetch finds nothing.
+    is_first_searched: bool,
 }
 
 impl Claims {
@@ -39,7 +41,7 @@ impl Claims {
     /// A message that the link defers under a token must not come straight back by an earlier claim.
     pub(super) fn end(&mut self, token: &Bytes) {
         self.tokens.retain(|claimed| claimed != token);
-        self.searched = 0;
+        self.is_first_searched = false;
     }
 }
 
@@ -53,7 +55,7 @@ impl Connection {
         let invalid = || {
             let problem = format!(
                 "{DEFERRAL_TOKENS} is an array of strings with at most {TOKEN_BYTES_MAX} bytes each, for a link of a queue that \
-                 has at most {DEFERRAL_TOKENS_MAX} claims open"
+                 has at most {CLAIMS_MAX} claims open"
             );
             refuse(INVALID_FIELD, problem)
         };
@@ -72,8 +74,10 @@ impl Connection {
         };
         for token in tokens {
             let token = text(token)
-                .filter(|token| token.len() <= TOKEN_BYTES_MAX && claims.tokens.len() < DEFERRAL_TOKENS_MAX);
-            claims.tokens.push(deferral_token(token.ok_or_else(invalid)?));
+                .filter(|token| token.len() <= TOKEN_BYTES_MAX && claims.tokens.len() <= CLAIMS_MAX);
+            claims
+                .tokens
+                .push_back(deferral_token(token.ok_or_else(invalid)?));
         }
         Ok(())
     }
@@ -90,14 +94,14 @@ impl Connection {
         }
         let consumer = self.consumer(id).expect("it was seen above");
         consumer.claims.is_fetching = true;
-        let (queue, tokens, lease) = (
+        let (queue, token, lease) = (
             consumer.queue.clone(),
-            consumer.claims.tokens.clone(),
+            consumer.claims.tokens[0].clone(),
             consumer.lease,
         );
-        consumer.claims.searched = tokens.len();
+        consumer.claims.is_first_searched = true;
         let fetch = async move |handle: Arc<Handle>| {
-            let Some(leased) = handle.get_deferred(&queue, &tokens, lease).await? else {
+            let Some(leased) = handle.get_deferred(&queue, &token, lease).await? else {
                 return Ok::<_, Fault>(None);
             };
             Ok(Some((handle.content(&leased).await?, leased)))
@@ -106,9 +110,9 @@ impl Connection {
             let fetched = fetched?;
             if let Some(Consumer { claims, .. }) = connection.consumer(id) {
                 claims.is_fetching = false;
-                claims
-                    .tokens
-                    .drain(..if fetched.is_none() { claims.searched } else { 0 });
+                if fetched.is_none() && claims.is_first_searched {
+                    claims.tokens.pop_front();
+                }
             }
             match fetched {
                 Some((Some(content), leased)) => connection.send_lease(id, &leased, &content),

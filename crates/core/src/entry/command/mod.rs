@@ -446,14 +446,14 @@ pub enum Command {
         /// As the node that received the request has found.
         caller: Box<crate::stream::ReaderCaller>,
     },
-    /// As `Get`, for the first delayed message whose [deferral token](DEFERRAL_TOKEN) is one of these.
+    /// As `Get`, for the first delayed message whose [deferral token](DEFERRAL_TOKEN) is this one.
     GetDeferred {
         /// The session.
         session: SessionId,
         /// The queue.
         queue: QueueName,
-        /// As the annotations have them.
-        tokens: Vec<Bytes>,
+        /// As the annotation has it.
+        token: Bytes,
         /// None = until the session ends.
         lease: Option<Millis>,
     },

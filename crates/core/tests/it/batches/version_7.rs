@@ -107,7 +107,7 @@ fn returns_deferrals_and_the_lowest_priority_stay_readable() {
         Command::GetDeferred {
             session: SESSION,
             queue: queue("jobs"),
-            tokens: vec!["b".into()],
+            token: "b".into(),
             lease: Some(Millis(1_000)),
         },
     ];

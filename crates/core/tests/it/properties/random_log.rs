@@ -211,7 +211,7 @@ fn planned_of_quorum_queues() -> impl Strategy<Value = Planned> {
     let claim = (session(), lease()).prop_map(|(session, lease)| Command::GetDeferred {
         session,
         queue: busy(),
-        tokens: vec![TOKEN],
+        token: TOKEN,
         lease,
     });
     let publish = (publish(), any::<bool>()).prop_map(|((_, mut messages), is_lowest)| {

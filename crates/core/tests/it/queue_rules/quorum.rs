@@ -10,7 +10,7 @@ use quorate_core::command::{
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, VhostName};
-use quorate_core::limits::{DEFERRAL_TOKENS_MAX, SESSION_LEASE};
+use quorate_core::limits::SESSION_LEASE;
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::policy::PolicyKind;
 use quorate_core::quota::{Quota, QuotaOwner};
@@ -40,11 +40,11 @@ fn give_back(delay: u64) -> Verdict {
     }
 }
 
-fn claim(tokens: &[&'static str]) -> Command {
+fn claim(token: &'static str) -> Command {
     Command::GetDeferred {
         session: SESSION,
         queue: queue("jobs"),
-        tokens: tokens.iter().map(|token| (*token).into()).collect(),
+        token: token.into(),
         lease: None,
     }
 }
@@ -63,8 +63,8 @@ impl Log {
         self.settle(&held, &give_back(60_000));
     }
 
-    fn claimed(&mut self, tokens: &[&'static str]) -> Option<u64> {
-        let Ok(Reply::Leased(leased)) = self.outcome(claim(tokens)) else {
+    fn claimed(&mut self, token: &'static str) -> Option<u64> {
+        let Ok(Reply::Leased(leased)) = self.outcome(claim(token)) else {
             panic!("a claim succeeds");
         };
         leased.first().map(|leased: &Leased| leased.token.position)
@@ -204,17 +204,24 @@ fn a_token_fetches_its_deferred_messages_before_the_backlog() {
     for token in ["a", "b", "a"] {
         log.defer(token);
     }
-    assert_eq!(log.claimed(&["c"]), None);
-    assert_eq!([(); 3].map(|()| log.claimed(&["a"])), [Some(0), Some(2), None]);
+    assert_eq!(log.claimed("c"), None);
+    assert_eq!([(); 3].map(|()| log.claimed("a")), [Some(0), Some(2), None]);
     let counts = log.counts("jobs");
     assert_eq!((counts.ready, counts.delayed, counts.leased), (1, 1, 2));
 
     log.now += 60_000;
-    assert_eq!(log.claimed(&["b"]), None, "it is due, and an ordinary message");
-    assert_matches!(
-        log.outcome(claim(&["a"; DEFERRAL_TOKENS_MAX + 1])),
-        Err(Rejection::InvalidArgument { .. })
-    );
+    assert_eq!(log.claimed("b"), None, "it is due, and an ordinary message");
+}
+
+#[test]
+fn a_token_counts_only_for_the_return_that_has_it() {
+    let mut log = with_jobs(quorum(), &[0]);
+    log.defer("a");
+    let Ok(Reply::Leased(held)) = log.outcome(claim("a")) else {
+        panic!("a claim succeeds");
+    };
+    log.settle(&held, &give_back(60_000));
+    assert_eq!(log.claimed("a"), None);
 }
 
 #[test]
@@ -225,7 +232,7 @@ fn a_claim_passes_no_pause() {
         name: queue("jobs"),
         paused: true,
     });
-    assert_eq!(log.claimed(&["a"]), None);
+    assert_eq!(log.claimed("a"), None);
     assert_eq!(log.counts("jobs").ready, 1);
 }
 

@@ -182,18 +182,18 @@ impl Connection {
         self.across_moves(|| self.get_once(&queue, consumer)).await
     }
 
-    /// As [`get`](Self::get), for a message that was deferred under one of these tokens. None = the lease does not expire.
+    /// As [`get`](Self::get), for a message that was deferred under this token. None = the lease does not expire.
     pub async fn get_deferred(
         &self,
         queue: &QueueName,
-        tokens: &[Bytes],
+        token: &Bytes,
         lease: Option<Millis>,
     ) -> Result<Option<Leased>, BrokerError> {
         let session = self.session().await?;
         // The outcome that defers the message may still be on its way.
         self.catch_up().await?;
         self.wait_for_shards().await;
-        self.across_moves(|| Session::get_deferred(session, &self.requester, queue, (tokens, lease)))
+        self.across_moves(|| Session::get_deferred(session, &self.requester, queue, (token, lease)))
             .await
     }
 

@@ -35,17 +35,17 @@ impl Session {
         Self::get_in(session, requester, shard, get).await
     }
 
-    /// Leases the first deferred message with one of these tokens, from any partition.
+    /// Leases the first deferred message with this token, from any partition.
     pub(crate) async fn get_deferred(
         session: &Mutex<Self>,
         requester: &Requester,
         queue: &QueueName,
-        (tokens, lease): (&[Bytes], Option<Millis>),
+        (token, lease): (&Bytes, Option<Millis>),
     ) -> Result<Option<Leased>, BrokerError> {
         let get = Command::GetDeferred {
             session: session.lock().id(),
             queue: queue.clone(),
-            tokens: tokens.to_vec(),
+            token: token.clone(),
             lease,
         };
         requester.check_before_forwarding(&get).await?;

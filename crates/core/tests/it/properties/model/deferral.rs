@@ -9,22 +9,21 @@ use super::newest::Transit;
 use super::{Message, Model, State};
 
 impl Model {
-    /// Random logs have one token.
     pub(super) fn get_deferred(
         &mut self,
         session: SessionId,
         name: &QueueName,
-        tokens: &[Bytes],
+        token: &Bytes,
         lease: Option<Millis>,
     ) -> Outcome {
         self.session(session)?;
         let q = self.queue(name)?;
         let id = self.queues[q].id;
         let is_claimed = |m: &Message| {
-            let token = m.annotations.get("x-opt-deferral-token");
             m.queue == id
+                && m.is_deferred
                 && matches!(m.state, State::Delayed(_))
-                && token.is_some_and(|it| tokens.contains(it))
+                && m.annotations.get("x-opt-deferral-token") == Some(token)
         };
         while let Some(i) = self.messages.iter().position(is_claimed) {
             self.messages[i].state = State::Ready;

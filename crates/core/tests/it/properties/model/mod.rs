@@ -116,6 +116,8 @@ pub(crate) struct Message {
     last_error: String,
     dead_letter: Option<DeadLetter>,
     annotations: Annotations,
+    /// The holder of its last lease has given it a deferral token.
+    is_deferred: bool,
     deaths: Vec<QueueId>,
     dedup_id: String,
     marks: newest::Marks,
@@ -152,6 +154,7 @@ impl Message {
 
     /// Random logs have few keys, so only the limit on bytes applies.
     fn annotate(&mut self, new: &Annotations) {
+        self.is_deferred |= new.contains_key("x-opt-deferral-token");
         self.annotations.extend(new.clone());
         if self.annotation_bytes() > ANNOTATIONS_BYTES {
             self.annotations.clone_from(new);
@@ -552,9 +555,9 @@ impl Model {
             Command::GetDeferred {
                 session,
                 queue,
-                tokens,
+                token,
                 lease,
-            } => self.get_deferred(*session, queue, tokens, *lease),
+            } => self.get_deferred(*session, queue, token, *lease),
             Command::ChangeSchedule { name, change } => self.change_schedule(name, change, first, contents),
             Command::Settle { settlements } => {
                 if settlements.is_empty() {
@@ -835,6 +838,7 @@ impl Model {
             last_error: String::new(),
             dead_letter: None,
             annotations: Annotations::new(),
+            is_deferred: false,
             deaths: Vec::new(),
             dedup_id: dedup_id.to_owned(),
             marks,
@@ -1073,6 +1077,7 @@ impl Model {
         let message = &mut self.messages[i];
         message.grants += 1;
         message.granted_at = self.now;
+        message.is_deferred = false;
         message.state = State::Leased {
             grant: self.grants,
             until,
