@@ -12,7 +12,7 @@ use quorate_core::placement::{Division, ShardChange, Share};
 use quorate_core::rate_limit::Rate;
 
 use super::{THREE, placed, update};
-use crate::log::{Log, message, patch, queue};
+use crate::log::{Log, annotate, message, patch, queue};
 
 struct Partitions {
     root: Log,
@@ -119,6 +119,19 @@ fn a_trim_drops_the_oldest_message_even_if_another_is_delivered_first() {
     queue.shards[0].publish("q", &[9]);
     queue.divide();
     assert_eq!(queue.ready(), [1, 1, 0]);
+}
+
+#[test]
+fn a_trim_counts_the_annotations_of_what_it_drops() {
+    let mut queue = Partitions::new(patch!(bytes_max: 100, overflow: Overflow::DropHead));
+    queue.publish(0, 1);
+    let held = queue.take_all(0);
+    queue.shards[0].settle(&held, &annotate(&[("a", &"x".repeat(94))]));
+    queue.shards[0].settle(&held, &Verdict::Release);
+    queue.publish(0, 3);
+    queue.publish(1, 10);
+    queue.divide();
+    assert_eq!(queue.ready(), [3, 10, 0]);
 }
 
 #[test]
