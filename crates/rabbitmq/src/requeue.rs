@@ -31,6 +31,7 @@ impl Requeue {
         let has_failed = matches!(self, Self::Reject | Self::Close);
         let is_limited = settings.deliveries_max != 0
             && (settings.count_only_failures
+                || settings.has_implied_limit.is_some()
                 || settings.arguments.contains_key(DELIVERY_LIMIT)
                 || settings.overridden_by("max_deliveries").is_some());
         // Whether it uses an attempt in a queue that counts returns.
@@ -87,6 +88,13 @@ mod tests {
             costs(r#"{"x-delivery-limit": 2}"#),
             ["backoff", "backoff", "0", "0"]
         );
+        let of_4_2 = Settings {
+            deliveries_max: 21,
+            has_implied_limit: Some(true),
+            ..declared("{}").unwrap()
+        };
+        let verdict = Requeue::Close.verdict(&of_4_2, MachineVersion::NEWEST, None);
+        assert!(matches!(verdict, Verdict::Nack { .. }));
         let of_native = Requeue::Close.verdict(&Settings::default(), MachineVersion::NEWEST, None);
         assert_eq!(of_native, Verdict::Release);
     }
