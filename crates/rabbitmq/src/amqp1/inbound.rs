@@ -295,7 +295,8 @@ impl Message {
         let (encoded, body) = (&converted.properties, converted.body.clone());
         let mut inbound = message::inbound(encoded, body, routing_key, user, identity, None, is_hashed)?;
         converted.add_envelope(&mut inbound.publication.content);
-        if let Some(at) = self.annotation(DELIVERY_TIME) {
+        // Another type is ignored, as in RabbitMQ and over 0-9-1.
+        if let Some(at) = self.annotation(DELIVERY_TIME).filter(|at| millis(at).is_some()) {
             inbound.publication.deliver_at = delivery_time(at).map_err(Error::Invalid)?;
         }
         Ok(inbound)
@@ -458,15 +459,18 @@ pub(super) fn annotation_items(mut section: &[u8]) -> Vec<Item<'_>> {
 
 /// The wall time in a value of [`DELIVERY_TIME`]. The error says what is wrong with it.
 pub(super) fn delivery_time(value: &Value) -> Result<Timestamp, String> {
-    let millis = match value {
-        Value::Timestamp(at) => Some(at.milliseconds()),
-        other => to_field(other).as_ref().and_then(table::as_integer),
-    };
-    let at = millis.map(|millis| Timestamp(millis.max(0).cast_unsigned()));
+    let at = millis(value).map(|millis| Timestamp(millis.max(0).cast_unsigned()));
     let at = at.ok_or_else(|| {
         format!("the annotation {DELIVERY_TIME} must be a timestamp, or milliseconds since 1970")
     })?;
     quorate_node::check_time(DELIVERY_TIME, at).map_err(|error| error.to_string())
+}
+
+fn millis(value: &Value) -> Option<i64> {
+    match value {
+        Value::Timestamp(at) => Some(at.milliseconds()),
+        other => to_field(other).as_ref().and_then(table::as_integer),
+    }
 }
 
 /// An entry of `x-death` for one of [`DEATHS`], which a consumer has published again.
