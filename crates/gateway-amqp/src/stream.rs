@@ -65,8 +65,10 @@ struct Page {
 
 /// The memory of an unsettled delivery, with its entries in the indexes.
 const SENT_BYTES: usize = 256;
-/// While memory is short, a consumer with this many unsettled deliveries gets the next when it settles one.
+/// While memory is short, a consumer may hold this many unsettled deliveries, or the free budget divided by the second. So one that never
+/// settles does not stop those that settle in large batches.
 const HELD_MIN: usize = 256;
+const FREE_BUDGET_DIVISOR: usize = 32;
 const ASK_FOR_ROOM_EVERY: Duration = Duration::from_millis(250);
 
 /// An unsettled delivery from a stream, over either version.
@@ -81,7 +83,10 @@ pub(crate) struct Sent {
 /// Whether a consumer with so many unsettled deliveries may get another. No lease limits them, and a stream can have any number.
 /// If not, this sets the timer to ask again, because no event tells of the end of a shortage.
 pub(crate) fn may_hold_more(wire: &Wire, held: usize, timer: &mut Timer) -> bool {
-    let has_room = held < HELD_MIN || !wire.socket.control().account().is_budget_tight();
+    let account = wire.socket.control().account();
+    let has_room = held < HELD_MIN
+        || !account.is_budget_tight()
+        || held * SENT_BYTES < account.free_budget() / FREE_BUDGET_DIVISOR;
     timer.fire_by((!has_room).then(|| Instant::now() + ASK_FOR_ROOM_EVERY));
     has_room
 }

@@ -344,6 +344,12 @@ impl Account {
         self.budget.drawn.load(Relaxed) > self.budget.bytes / 2
     }
 
+    /// The bytes of the budget that no account draws.
+    #[must_use]
+    pub fn free_budget(&self) -> usize {
+        self.budget.bytes.saturating_sub(self.budget.drawn.load(Relaxed))
+    }
+
     /// Whether authentication is enabled and no user is logged in on this socket.
     #[must_use]
     pub fn needs_login(&self) -> bool {
