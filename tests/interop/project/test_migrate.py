@@ -120,7 +120,7 @@ def test_a_delivery_limit_counts_before_the_statistics_show_it(brokers: Brokers)
     limit = {"delivery-limit": 1}
     Management(PORT).put(f"operator-policies/{brokers.vhost}/limit", pattern="^jobs$", definition=limit)
     for _ in range(3):
-        assert "left on RabbitMQ: 1" in brokers.migrate(code=1)
+        assert "left on RabbitMQ: 1" in brokers.migrate(ONCE, code=1)
 
 
 def test_a_message_at_its_delivery_limit_is_held_through_an_alarm(brokers: Brokers) -> None:

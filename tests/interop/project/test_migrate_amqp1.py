@@ -30,6 +30,8 @@ from harness.process import wait_for
 TENANT = uuid.UUID(int=7)
 # RabbitMQ drops this header for a consumer of 1.0.
 BASIC = pika.BasicProperties(headers={"limits": [1, {"soft": 2}]}, delivery_mode=2)
+# And it ends the session at this one.
+PRICED = pika.BasicProperties(headers={"price": Decimal("1.5")}, delivery_mode=2)
 FIRST: dict[str, Any] = {"rabbitmq:stream-offset-spec": "first"}
 
 
@@ -95,14 +97,17 @@ def test_a_stream_keeps_the_properties_of_amqp_1(brokers: Brokers) -> None:
 
 
 def test_more_rounds_than_rabbitmq_has_handles(brokers: Brokers) -> None:
-    brokers.fill("jobs", numbered(range(300)), QUORUM | limit_of(1))
+    brokers.fill("jobs", [])
+    with client(brokers, PORT) as there:
+        bodies = numbered(range(600))
+        there.sender("/queues/jobs").publish(*(native(it) if int(it) % 2 else data(it) for it in bodies))
     brokers.migrate()
-    assert brokers.bodies_here("jobs") == numbered(range(300))
+    assert brokers.bodies_here("jobs") == bodies
 
 
-def test_a_decimal_header_is_read_over_0_9_1(brokers: Brokers) -> None:
-    priced = pika.BasicProperties(headers={"price": Decimal("1.5")}, delivery_mode=2)
-    expected = [(priced if number % 9 == 4 else BASIC, b"%d" % number) for number in range(100)]
+def test_what_rabbitmq_cannot_convert_is_read_over_0_9_1(brokers: Brokers) -> None:
+    odd = [PRICED, pika.BasicProperties(type="amqp-1.0", delivery_mode=2)]
+    expected = [(odd[number % 2] if number % 9 == 4 else BASIC, b"%d" % number) for number in range(100)]
     brokers.fill("jobs", [], QUORUM | limit_of(2))
     with brokers.there() as channel:
         channel.confirm_delivery()
@@ -114,11 +119,30 @@ def test_a_decimal_header_is_read_over_0_9_1(brokers: Brokers) -> None:
 
 
 def test_a_message_with_no_attempt_left_is_moved_and_counted(brokers: Brokers) -> None:
-    brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(1))
-    with brokers.there() as channel:
-        channel.basic_get("jobs")
+    brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(2))
+    use_attempts(brokers, 2)
     assert "1 message could be read over only one version" in brokers.migrate()
     assert brokers.bodies_here("jobs") == numbered(range(5))
+
+
+def test_a_message_that_a_failed_conversion_drops_fails_the_run(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM | limit_of(2))
+    with brokers.there() as channel:
+        channel.confirm_delivery()
+        channel.basic_publish("", "jobs", b"priced", PRICED)
+    brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(2))
+    use_attempts(brokers, 2)
+    assert "may have dropped" in brokers.migrate(code=3)
+    assert brokers.bodies_here("jobs") == numbered(range(5))
+
+
+def test_a_message_that_stays_stops_a_single_active_consumer(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM | {"x-single-active-consumer": True})
+    with client(brokers, PORT) as there:
+        there.sender("/queues/jobs").publish(native(OVERSIZED), data(b"behind"))
+    assert "the messages behind one of AMQP 1.0" in brokers.migrate(code=1)
+    with client(brokers, PORT) as there:
+        assert [it.message.first_acquirer for it in there.receiver("/queues/jobs").drain()] == [False, True]
 
 
 def test_an_oversized_message_stays_as_it_was_published(brokers: Brokers) -> None:
@@ -138,7 +162,7 @@ def test_an_oversized_message_stays_as_it_was_published(brokers: Brokers) -> Non
 @pytest.mark.parametrize("queue", ["unreturnable", "temporary"])
 def test_a_queue_that_cannot_be_read_twice_needs_its_version(brokers: Brokers, queue: str) -> None:
     is_temporary = queue == "temporary"
-    brokers.fill(queue, [b"job"], {} if is_temporary else QUORUM | limit_of(0), auto_delete=is_temporary)
+    brokers.fill(queue, [b"job"], {} if is_temporary else QUORUM | limit_of(1), auto_delete=is_temporary)
     assert "--published-over" in brokers.migrate(f"--queue={queue}", "--dry-run", code=1)
     output = brokers.migrate(f"--queue={queue}", code=1)
     assert "--published-over" in output and "left on RabbitMQ: 1" in output
@@ -187,6 +211,15 @@ def test_a_large_backlog_of_amqp_1_is_read_once(brokers: Brokers) -> None:
         sender.publish(native(b"02999"))
     brokers.migrate("--published-over=1.0")
     assert brokers.bodies_here("jobs") == numbered(range(3000))
+
+
+def use_attempts(brokers: Brokers, count: int) -> None:
+    """Of the first message in the queue `jobs`."""
+    with client(brokers, PORT) as there:
+        receiver = there.receiver("/queues/jobs")
+        for _ in range(count):
+            receiver.receive().modify(failed=True)
+        there.detach(receiver.link)
 
 
 def client(brokers: Brokers, port: int | None = None) -> Client:

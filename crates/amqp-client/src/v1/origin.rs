@@ -10,6 +10,9 @@ use super::{Delivery, frame};
 const OF_BROKER: [&[u8]; 2] = [b"x-opt-deaths", b"x-opt-rabbitmq-received-time"];
 /// The longest name or id of 0-9-1.
 const SHORT_BYTES_MAX: usize = 255;
+/// A longer text of 0-9-1 becomes a binary.
+const STRING_BYTES_MAX: usize = 4_096;
+const STRINGS: [u8; 2] = [0xa1, 0xb1];
 /// A later time is the overflow of a timestamp of 0-9-1 that was not in seconds.
 const MILLIS_MAX: u64 = 1 << 44;
 
@@ -51,11 +54,10 @@ fn is_converted_annotation((key, value): (&[u8], &[u8])) -> bool {
 
 fn is_converted_property(place: usize, field: &[u8], has_reply_addresses: bool) -> bool {
     const UUID: u8 = 0x98;
-    const STRINGS: [u8; 2] = [0xa1, 0xb1];
     let is_short = frame::text(field).is_some_and(|text| text.len() <= SHORT_BYTES_MAX);
     match place {
         // message-id and correlation-id
-        0 | 5 => field[0] == UUID || STRINGS.contains(&field[0]) && is_short,
+        0 | 5 => field[0] == UUID || STRINGS.contains(&field[0]) && is_short && !is_uuid_text(field),
         // user-id, content-type, content-encoding and group-id
         1 | 6 | 7 | 10 => is_short,
         // reply-to
@@ -64,6 +66,16 @@ fn is_converted_property(place: usize, field: &[u8], has_reply_addresses: bool) 
         9 => is_converted_scalar(field),
         _ => false,
     }
+}
+
+/// The conversion makes a UUID of such an id.
+fn is_uuid_text(id: &[u8]) -> bool {
+    let uuid = frame::text(id).and_then(|text| text.strip_prefix(b"urn:uuid:"));
+    let is_in_place = |(place, byte): (usize, &u8)| match place {
+        8 | 13 | 18 | 23 => *byte == b'-',
+        _ => byte.is_ascii_hexdigit(),
+    };
+    uuid.is_some_and(|uuid| uuid.len() == 36 && uuid.iter().enumerate().all(is_in_place))
 }
 
 /// Also for lists and maps, whose keys are symbols. It does not recurse, because a publisher chooses the depth.
@@ -89,12 +101,13 @@ fn is_converted_scalar(value: &[u8]) -> bool {
     match value[0] {
         // A timestamp of 0-9-1 has whole seconds.
         0x83 => frame::number(value).is_none_or(|millis| millis % 1_000 == 0 || millis > MILLIS_MAX),
+        code if STRINGS.contains(&code) => frame::text(value).is_some_and(|text| text.len() <= STRING_BYTES_MAX),
         // null and booleans
         0x40..=0x42 | 0x56
         // All integers but ulong
         | 0x43 | 0x50..=0x52 | 0x54 | 0x55 | 0x60 | 0x61 | 0x70 | 0x71 | 0x81
-        // float, double, binaries and strings
-        | 0x72 | 0x82 | 0xa0 | 0xa1 | 0xb0 | 0xb1 => true,
+        // float, double and binaries
+        | 0x72 | 0x82 | 0xa0 | 0xb0 => true,
         _ => false,
     }
 }
@@ -142,6 +155,11 @@ mod tests {
             (PROPERTIES, &[NULL, NULL, NULL, b"\xa1\x01s"], true),
             (PROPERTIES, &[NULL, NULL, NULL, NULL, b"\xa1\x01q"], true),
             (PROPERTIES, &[b"\x53\x07"], true),
+            (
+                PROPERTIES,
+                &[b"\xa1\x2durn:uuid:00000000-0000-0000-0000-00000000000a"],
+                true,
+            ),
             (APPLICATION_PROPERTIES, &[b"\xa1\x01k", b"\x55\x07"], false),
             (APPLICATION_PROPERTIES, &[b"\xa1\x01k", uuid], true),
             (

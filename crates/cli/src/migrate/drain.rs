@@ -13,7 +13,7 @@ use super::delays::{self, Delays};
 use super::pace::Pace;
 use super::reader::{BATCH_BYTES, Reader};
 use super::selection::Queue;
-use super::session::is_failed_conversion;
+use super::session;
 use super::source::{Source, describe};
 use super::stream::StreamCopy;
 use super::taken::{Fidelity, Form, Taken};
@@ -55,6 +55,8 @@ pub(super) struct Drain {
     is_at_limit: bool,
     /// A connection broke while such messages were under way.
     pub(super) may_have_lost: bool,
+    /// See [`Reader::has_lost_round`].
+    pub(super) has_lost_round: bool,
     /// RabbitMQ has failed to deliver a message. That may have had another cause, or a survey may avoid it, so it is tried once more.
     has_failed_to_deliver: bool,
     /// When this drain last postponed the queue's expiry here.
@@ -113,6 +115,7 @@ impl Drain {
             pace: Pace::new(),
             is_at_limit: false,
             may_have_lost: false,
+            has_lost_round: false,
             has_failed_to_deliver: false,
             renewed_at: None,
             batch_max: PUBLISH_MESSAGES_MAX,
@@ -226,6 +229,14 @@ impl Drain {
             }
             if let Some(why) = self.queue.why_unreadable(source) {
                 return Err(Problem::new(ProblemKind::Refused, why).into());
+            }
+            if self
+                .reader
+                .as_ref()
+                .is_some_and(|reader| reader.blocks_itself(&self.queue))
+            {
+                let text = "it has a single active consumer, so the messages behind one of AMQP 1.0 that stays are not moved";
+                return Err(Problem::new(ProblemKind::Refused, text.to_owned()).into());
             }
             ready = Some(counts.ready);
         }
@@ -441,6 +452,7 @@ impl Drain {
         let is_broken = outcome.as_ref().is_err_and(|error| !error.is::<Problem>());
         if let Some(mut reader) = self.reader.take() {
             self.take_copies(&mut reader);
+            self.has_lost_round |= reader.has_lost_round;
             match reader.is_idle() {
                 true if is_broken => {}
                 true => source.keep(&self.queue.vhost, reader.connections),
@@ -454,6 +466,7 @@ impl Drain {
         }
         outcome.map_err(|error| {
             let mut problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
+            self.has_lost_round |= problem.kind == ProblemKind::Unreadable && self.queue.is_quorum();
             if problem.kind == ProblemKind::Unreadable
                 && !std::mem::replace(&mut self.has_failed_to_deliver, true)
             {
@@ -623,7 +636,7 @@ impl Problem {
             Some(Closed { code: 541, text }) if text == "INTERNAL_ERROR" => {
                 return Self::unreadable("0-9-1, as it does for one of 1.0 with a UUID among its properties");
             }
-            _ if is_failed_conversion(error) => {
+            _ if session::crash(error).is_some() => {
                 return Self::unreadable("1.0, as it does for one of 0-9-1 with a decimal header");
             }
             _ if error.downcast_ref().is_some_and(is_lasting) => ProblemKind::Refused,

@@ -48,6 +48,8 @@ pub(super) struct Reader {
     /// The refused messages that will survive their return, and the others.
     refused: Vec<Tag>,
     endangered: Vec<Taken>,
+    /// RabbitMQ has taken back the messages of a round that this reader has not seen, so one at the delivery limit may be gone.
+    pub(super) has_lost_round: bool,
     /// How many messages were replaced by copies, by the queue that has those.
     pub(super) copies: BTreeMap<String, u64>,
 }
@@ -77,6 +79,7 @@ impl Reader {
             stored: Vec::new(),
             refused: Vec::new(),
             endangered: Vec::new(),
+            has_lost_round: false,
             copies: BTreeMap::new(),
         })
     }
@@ -244,6 +247,7 @@ impl Reader {
         self.stored.retain(|tag| is_held(*tag));
         self.refused.retain(|tag| is_held(*tag));
         (self.connections.session, self.round) = (None, None);
+        self.has_lost_round = self.delivery_limit.is_some();
     }
 
     /// The first `count` received messages are stored here.
@@ -269,19 +273,26 @@ impl Reader {
         let is_all = self.refused.is_empty() && self.endangered.is_empty();
         self.ack(&stored, is_all).await?;
         // A kill of this command returns them too. With a limit of 0, a copy would be no safer.
-        if self
-            .delivery_limit
-            .is_some_and(|limit| limit > self.survey_attempts)
-        {
+        if self.delivery_limit.is_some_and(|limit| limit > 0) {
             self.replace_endangered(source, queue, None).await?;
         }
-        let unmoved = self.received.iter().chain(&self.endangered).map(Taken::tag);
-        if (unmoved.chain(self.refused.iter().copied())).all(|tag| matches!(tag, Tag::Basic(_)))
+        if !self.holds_over_link()
             && let Some(session) = &mut self.connections.session
         {
             session.detach().await?;
         }
         Ok(())
+    }
+
+    /// Whether its link of AMQP 1.0 has messages that are not stored.
+    fn holds_over_link(&self) -> bool {
+        let unmoved = self.received.iter().chain(&self.endangered).map(Taken::tag);
+        (unmoved.chain(self.refused.iter().copied())).any(|tag| matches!(tag, Tag::Amqp1(_)))
+    }
+
+    /// Whether a refused message keeps its link the single active consumer, so that a second read would get nothing.
+    pub(super) fn blocks_itself(&self, queue: &Queue) -> bool {
+        self.version.is_none() && queue.has_single_active_consumer() && self.holds_over_link()
     }
 
     /// Prepares the close of the connections: the round ends, and each message is acked or will survive its return, unless

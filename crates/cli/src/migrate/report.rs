@@ -156,9 +156,15 @@ impl Report {
             && let missing @ 1.. = before.saturating_sub(drain.moved + left)
         {
             let missing = messages(missing);
-            self.note(format!(
-                "{label}: {missing} left it meanwhile, by other consumers, a TTL or a limit of RabbitMQ"
-            ));
+            match drain.has_lost_round {
+                true => self.problem(
+                    Class::Unknown,
+                    format!("{label}: {missing} left it meanwhile, and RabbitMQ has failed in a delivery, so its delivery limit may have dropped them"),
+                ),
+                false => self.note(format!(
+                    "{label}: {missing} left it meanwhile, by other consumers, a TTL or a limit of RabbitMQ"
+                )),
+            }
         }
         for note in drain.stream.iter().flat_map(StreamCopy::notes) {
             self.note(format!("{label}: {note}"));

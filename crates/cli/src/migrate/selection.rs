@@ -325,8 +325,8 @@ impl Queue {
                 return Some(text.to_owned());
             }
             Some(_) => return None,
-            None if self.delivery_limit(source) == Some(0) && source.counts_all_returns() => {
-                "its delivery limit is 0"
+            None if matches!(self.delivery_limit(source), Some(0 | 1)) && source.counts_all_returns() => {
+                "that would use up their attempts"
             }
             None if !source.counts_all_returns()
                 && retries.iter().any(|it| *it == "all" || *it == "returned") =>

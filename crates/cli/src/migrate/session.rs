@@ -134,7 +134,14 @@ impl Session {
     }
 }
 
-/// Whether RabbitMQ has ended the session because it could not convert a message of 0-9-1, such as one with a decimal header.
+/// The description of the crash with which RabbitMQ has ended the session.
+pub(super) fn crash(error: &anyhow::Error) -> Option<&str> {
+    let text = &error.downcast_ref::<Refusal>()?.text;
+    text.starts_with("Session error").then_some(text)
+}
+
+/// Whether it has crashed because it could not convert a message of 0-9-1, such as one with a decimal header.
 pub(super) fn is_failed_conversion(error: &anyhow::Error) -> bool {
-    (error.downcast_ref::<Refusal>()).is_some_and(|it| it.text.contains("mc_amqpl"))
+    const SIGNS: [&str; 3] = ["mc_amqp", "amqp10_", "bad_return_value"];
+    crash(error).is_some_and(|text| SIGNS.iter().any(|sign| text.contains(sign)))
 }
