@@ -29,6 +29,10 @@ const DRAIN_LEASE: Duration = Duration::from_secs(10);
 const DRAIN_MAX: u32 = 50;
 /// Between two looks at queues that are not empty.
 const DRAIN_PAUSE: Duration = Duration::from_millis(50);
+/// After so many rounds, the drain pauses for longer than any TTL. A redriven duplicate in a delay queue is never delivered: a lease puts
+/// it back into the dead set, and it leaves only when it expires.
+const ROUNDS_PER_LONG_PAUSE: u32 = 50;
+const LONG_PAUSE: Duration = Duration::from_secs(2);
 
 /// A load on a cluster.
 #[derive(Debug)]
@@ -100,6 +104,7 @@ impl Load {
         let (native, operator) = (self.caretaker.connect::<Native>(), self.caretaker.operator());
         let queues = self.queues();
         self.caretaker.recorder().mark("drain", "", None);
+        let mut rounds: u32 = 0;
         loop {
             let mut left = Vec::new();
             for (queue, _) in &queues {
@@ -117,7 +122,13 @@ impl Load {
                 "not empty after {limit:?}: {}",
                 left.join(", ")
             );
-            sleep(DRAIN_PAUSE).await;
+            rounds += 1;
+            sleep(if rounds.is_multiple_of(ROUNDS_PER_LONG_PAUSE) {
+                LONG_PAUSE
+            } else {
+                DRAIN_PAUSE
+            })
+            .await;
         }
     }
 

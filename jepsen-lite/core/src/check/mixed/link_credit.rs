@@ -77,12 +77,21 @@ fn settled_leases(entry: &Entry) -> impl Iterator<Item = (u64, u64)> {
 /// Returns the consumers whose unreported leases the broker may forget in this entry.
 fn apply_requests(entry: &Entry, links: &mut BTreeMap<(u64, u32), Link>) -> BTreeSet<(u64, u32)> {
     let mut reset = BTreeSet::new();
-    for request in entry.requests.iter().filter(|request| request.is_done()) {
+    for (number, request) in entry
+        .requests
+        .iter()
+        .filter(|request| request.is_done())
+        .enumerate()
+    {
         let Some(holder) = request.session.zip(request.consumer) else {
             continue;
         };
         match (request.kind.as_str(), request.passed) {
             ("set-link-credit", Some(passed)) => {
+                // An earlier request of the entry may have granted a lease while the consumer had no limit yet.
+                if number > 0 && !links.contains_key(&holder) {
+                    reset.insert(holder);
+                }
                 let credit = request.credit;
                 links
                     .entry(holder)
@@ -137,6 +146,22 @@ mod tests {
         1800 settle settlements=[{"token":"9.4.1.6","verdict":"ack"}] / 2-4 acked
         1900 settle settlements=[{"token":"9.5.1.7","verdict":"release"}]
     "#;
+
+    #[test]
+    fn a_lease_before_the_first_limit_is_not_counted() {
+        let log = r#"
+            1000 consume session="7" consumer=1 queue=q
+            1100 tick / set-link-credit session="7" consumer=1 passed="0" credit=0 / 2-0 leased fence=1 session="7" consumer=1
+            1200 settle settlements=[{"token":"9.0.1.1","verdict":"release"}]
+        "#;
+        assert!(leases_keep_link_credit(&audit(log)).1.is_empty());
+        assert_eq!(
+            leases_keep_link_credit(&audit(&log.replace("tick / ", "")))
+                .1
+                .len(),
+            1
+        );
+    }
 
     #[test]
     fn a_lease_beyond_link_credit_is_found() {
