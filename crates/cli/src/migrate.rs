@@ -14,6 +14,7 @@
 //! | `drain` | moves the messages of one queue |
 //! | `reader` | takes and settles them on RabbitMQ |
 //! | `survey` | finds the version of AMQP over which each was published |
+//! | `obstacles` | what keeps a survey from working |
 //! | `connections`, `channel`, `session` | the rounds over 0-9-1 and over 1.0 |
 //! | `taken` | a message of either version |
 //! | `copy` | replaces a message that has no attempt left |
@@ -31,6 +32,7 @@ mod connections;
 mod copy;
 mod delays;
 mod drain;
+mod obstacles;
 mod pace;
 mod reader;
 mod remainder;

@@ -220,7 +220,7 @@ def test_messages_that_a_consumer_holds_are_counted(brokers: Brokers) -> None:
         for queue in ("jobs", "single"):
             channel.basic_consume(queue, lambda *_: None)
         channel.basic_get("polled")
-        output = brokers.migrate(code=1)
+        output = brokers.migrate(ONCE, code=1)
     assert "its consumers there hold 3" in output and "RabbitMQ delivers none of its 7 messages" in output
     assert "left on RabbitMQ: 14" in output
     brokers.migrate()

@@ -105,23 +105,25 @@ def test_more_rounds_than_rabbitmq_has_handles(brokers: Brokers) -> None:
     assert brokers.bodies_here("jobs") == bodies
 
 
-def test_what_rabbitmq_cannot_convert_is_read_over_0_9_1(brokers: Brokers) -> None:
-    odd = [PRICED, pika.BasicProperties(type="amqp-1.0", delivery_mode=2)]
-    expected = [(odd[number % 2] if number % 9 == 4 else BASIC, b"%d" % number) for number in range(100)]
-    brokers.fill("jobs", [], QUORUM | limit_of(2))
+@pytest.mark.parametrize("queue", ["decimal", "typed"])
+def test_what_rabbitmq_cannot_convert_stops_its_queue(brokers: Brokers, queue: str) -> None:
+    odd = PRICED if queue == "decimal" else pika.BasicProperties(type="amqp-1.0", delivery_mode=2)
+    expected = [(odd if number % 9 == 4 else BASIC, b"%d" % number) for number in range(100)]
+    brokers.fill(queue, [], QUORUM | limit_of(2))
     with brokers.there() as channel:
         channel.confirm_delivery()
         for properties, body in expected:
-            channel.basic_publish("", "jobs", body, properties)
-    assert "may have converted" in brokers.migrate()
+            channel.basic_publish("", queue, body, properties)
+    assert "--published-over 0-9-1" in brokers.migrate(f"--queue={queue}", code=1)
+    brokers.migrate(f"--queue={queue}", "--published-over=0-9-1")
     with brokers.here() as channel:
-        assert [(properties, body) for _, properties, body in take_all(channel, "jobs")] == expected
+        assert [(properties, body) for _, properties, body in take_all(channel, queue)] == expected
 
 
 def test_a_message_with_no_attempt_left_is_moved_and_counted(brokers: Brokers) -> None:
     brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(2))
     use_attempts(brokers, 2)
-    assert "1 message could be read over only one version" in brokers.migrate()
+    assert "1 message could not be compared" in brokers.migrate()
     assert brokers.bodies_here("jobs") == numbered(range(5))
 
 
@@ -133,7 +135,6 @@ def test_a_message_that_a_failed_conversion_drops_fails_the_run(brokers: Brokers
     brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(2))
     use_attempts(brokers, 2)
     assert "may have dropped" in brokers.migrate(code=3)
-    assert brokers.bodies_here("jobs") == numbered(range(5))
 
 
 def test_a_message_that_stays_stops_a_single_active_consumer(brokers: Brokers) -> None:
@@ -170,8 +171,8 @@ def test_a_queue_that_cannot_be_read_twice_needs_its_version(brokers: Brokers, q
     assert brokers.bodies_here(queue) == [b"job"]
 
 
-def test_the_wrong_version_uses_two_attempts(brokers: Brokers) -> None:
-    brokers.fill("jobs", [], QUORUM | limit_of(2))
+def test_the_wrong_version_uses_one_attempt(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM | limit_of(1))
     with client(brokers, PORT) as there:
         there.sender("/queues/jobs").publish(native(b"job"))
     with brokers.start("--follow", "--published-over=0-9-1") as process:
@@ -186,20 +187,60 @@ def test_the_wrong_version_uses_two_attempts(brokers: Brokers) -> None:
     assert brokers.bodies_here("jobs") == [b"job"]
 
 
-def test_a_consumer_on_rabbitmq_shares_the_messages(brokers: Brokers) -> None:
-    expected = numbered(range(3000))
-    brokers.fill("jobs", expected, QUORUM)
-    consumed = []
-    with brokers.start("--follow") as process, brokers.there() as channel:
-        wait_for("the start", lambda: "following" in process.output())
+def test_a_queue_is_left_to_its_consumers_until_they_stop(brokers: Brokers) -> None:
+    brokers.fill("jobs", numbered(range(100)), QUORUM)
+    with brokers.there() as channel:
         channel.basic_qos(prefetch_count=5)
-        for delivery, _, body in channel.consume("jobs", inactivity_timeout=0.1):
-            if delivery and delivery.delivery_tag:
-                consumed.append(body)
-                channel.basic_ack(delivery.delivery_tag)
-            elif len(consumed) + brokers.count_here("jobs") >= len(expected):
-                break
-    assert sorted(filter(None, consumed + brokers.bodies_here("jobs"))) == expected
+        channel.basic_consume("jobs", lambda *_: None)
+        with brokers.start("--follow") as process:
+            wait_for("the notice", lambda: "is left to its consumers" in process.output())
+            assert brokers.count_here("jobs") == 0
+            channel.close()
+            wait_for("the move", lambda: brokers.count_here("jobs") == 100)
+    assert brokers.bodies_here("jobs") == numbered(range(100))
+
+
+def test_only_follow_moves_a_quorum_queue_that_lacks_room(brokers: Brokers) -> None:
+    brokers.fill("jobs", numbered(range(30)), QUORUM | limit_of(2))
+    with client(brokers, PORT) as there:
+        there.receiver("/queues/jobs").drain()
+    brokers.migrate("--no-messages")
+    brokers.quorate("queue", "update", "jobs", "--max-length=5")
+    assert "it has room for 5 of 30" in brokers.migrate("--no-definitions", code=1)
+    moved: list[bytes] = []
+    with brokers.start("--follow", "--no-definitions") as process:
+        while len(moved) < 30:
+            wait_for("more", lambda: brokers.count_here("jobs"))
+            moved += brokers.bodies_here("jobs")
+        process.stop(signal.SIGINT, grace_s=60)
+        assert "may have converted" not in process.output()
+    assert moved == numbered(range(30))
+
+
+def test_a_queue_that_follow_finds_keeps_counting_nacks(brokers: Brokers) -> None:
+    with brokers.start("--follow") as process:
+        wait_for("the start", lambda: "following" in process.output())
+        brokers.fill("jobs", [b""], QUORUM)
+        wait_for("the move", lambda: brokers.count_here("jobs") == 1)
+    with brokers.here() as channel:
+        channel.basic_get("jobs")
+        channel.basic_nack(1)
+        wait_for("its return", lambda: ready(channel, "jobs"))
+        _, properties, _ = channel.basic_get("jobs")
+        assert properties and (properties.headers or {})["x-delivery-count"] == 1
+
+
+def test_a_stream_keeps_an_id_that_is_not_text(brokers: Brokers) -> None:
+    not_text: Any = b"\xff\xfe"
+    brokers.fill("events", [b"first"], STREAM)
+    with brokers.there() as channel:
+        channel.confirm_delivery()
+        channel.basic_publish("", "events", b"odd", pika.BasicProperties(correlation_id=not_text))
+    assert "moved 2 messages" in brokers.migrate()
+    with brokers.here() as channel:
+        channel.basic_qos(prefetch_count=1)
+        _, properties, _ = next(channel.consume("events", arguments={"x-stream-offset": 1}))
+        assert properties and properties.correlation_id == not_text
 
 
 def test_a_large_backlog_of_amqp_1_is_read_once(brokers: Brokers) -> None:

@@ -3,6 +3,8 @@
 //! No delivery says how it was published, and the conversion drops the headers that are tables or arrays. But it makes only some
 //! sections, properties and types. A message with anything else was published over 1.0.
 
+use bytes::Buf as _;
+
 use super::message::{ANNOTATIONS, APPLICATION_PROPERTIES, DATA, NULL, PROPERTIES, value_of};
 use super::{Delivery, frame};
 
@@ -10,11 +12,12 @@ use super::{Delivery, frame};
 const OF_BROKER: [&[u8]; 2] = [b"x-opt-deaths", b"x-opt-rabbitmq-received-time"];
 /// The longest name or id of 0-9-1.
 const SHORT_BYTES_MAX: usize = 255;
-/// A longer text of 0-9-1 becomes a binary.
+/// A longer text of 0-9-1 becomes a binary, as does one with a zero byte.
 const STRING_BYTES_MAX: usize = 4_096;
 const STRINGS: [u8; 2] = [0xa1, 0xb1];
-/// A later time is the overflow of a timestamp of 0-9-1 that was not in seconds.
-const MILLIS_MAX: u64 = 1 << 44;
+const SYMBOLS: [u8; 2] = [0xa3, 0xb3];
+/// A time further from 1970 is the overflow of a timestamp of 0-9-1 that was not in seconds.
+const MILLIS_MAX: i64 = 1 << 44;
 
 impl Delivery {
     /// Whether it was certainly published over AMQP 1.0. `has_reply_addresses` says that the conversion turns `reply_to` into the
@@ -41,6 +44,17 @@ impl Delivery {
         });
         !is_converted || data_count != 1
     }
+
+    /// Whether a property or a name is a text that is not UTF-8. The conversion makes those of the ids and names of 0-9-1.
+    #[must_use]
+    pub fn has_invalid_text(&self) -> bool {
+        let is_invalid = |value: &[u8]| {
+            (STRINGS.contains(&value[0]) || SYMBOLS.contains(&value[0]))
+                && frame::text(value).is_some_and(|text| str::from_utf8(text).is_err())
+        };
+        let mut before_body = self.all_sections().take_while(|(code, _)| *code < DATA[2]);
+        before_body.any(|(_, section)| frame::elements(value_of(section).unwrap_or_default()).any(is_invalid))
+    }
 }
 
 fn is_converted_annotation((key, value): (&[u8], &[u8])) -> bool {
@@ -61,11 +75,16 @@ fn is_converted_property(place: usize, field: &[u8], has_reply_addresses: bool) 
         // user-id, content-type, content-encoding and group-id
         1 | 6 | 7 | 10 => is_short,
         // reply-to
-        4 => frame::text(field).is_some_and(|to| to.starts_with(b"/queues/") == has_reply_addresses),
+        4 => frame::text(field).is_some_and(|to| is_queue_address(to) == has_reply_addresses),
         // creation-time
         9 => is_converted_scalar(field),
         _ => false,
     }
+}
+
+fn is_queue_address(address: &[u8]) -> bool {
+    let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~%".contains(byte);
+    (address.strip_prefix(b"/queues/")).is_some_and(|name| name.iter().all(is_encoded))
 }
 
 /// The conversion makes a UUID of such an id.
@@ -81,7 +100,6 @@ fn is_uuid_text(id: &[u8]) -> bool {
 /// Also for lists and maps, whose keys are symbols. It does not recurse, because a publisher chooses the depth.
 fn is_converted_value(value: &[u8]) -> bool {
     const EMPTY_LIST: u8 = 0x45;
-    const SYMBOLS: [u8; 2] = [0xa3, 0xb3];
     let mut rest = value;
     while let Some(code) = rest.first() {
         let is_nested = rest.len() < value.len();
@@ -98,16 +116,22 @@ fn is_converted_value(value: &[u8]) -> bool {
 
 /// Whether 0-9-1 has this type, and all of the value.
 fn is_converted_scalar(value: &[u8]) -> bool {
+    let mut content = &value[1..];
     match value[0] {
-        // A timestamp of 0-9-1 has whole seconds.
-        0x83 => frame::number(value).is_none_or(|millis| millis % 1_000 == 0 || millis > MILLIS_MAX),
-        code if STRINGS.contains(&code) => frame::text(value).is_some_and(|text| text.len() <= STRING_BYTES_MAX),
+        // A timestamp of 0-9-1 has whole seconds since 1970.
+        0x83 => (content.try_get_i64())
+            .is_ok_and(|millis| millis >= 0 && millis % 1_000 == 0 || !(-MILLIS_MAX..MILLIS_MAX).contains(&millis)),
+        0x72 => content.try_get_f32().is_ok_and(f32::is_finite),
+        0x82 => content.try_get_f64().is_ok_and(f64::is_finite),
+        code if STRINGS.contains(&code) => {
+            frame::text(value).is_some_and(|text| text.len() <= STRING_BYTES_MAX && !text.contains(&0))
+        }
         // null and booleans
         0x40..=0x42 | 0x56
         // All integers but ulong
         | 0x43 | 0x50..=0x52 | 0x54 | 0x55 | 0x60 | 0x61 | 0x70 | 0x71 | 0x81
-        // float, double and binaries
-        | 0x72 | 0x82 | 0xa0 | 0xb0 => true,
+        // binaries
+        | 0xa0 | 0xb0 => true,
         _ => false,
     }
 }
@@ -155,6 +179,13 @@ mod tests {
             (PROPERTIES, &[NULL, NULL, NULL, b"\xa1\x01s"], true),
             (PROPERTIES, &[NULL, NULL, NULL, NULL, b"\xa1\x01q"], true),
             (PROPERTIES, &[b"\x53\x07"], true),
+            (
+                PROPERTIES,
+                &[NULL, NULL, NULL, NULL, b"\xa1\x0b/queues/a/b"],
+                true,
+            ),
+            (APPLICATION_PROPERTIES, &[b"\xa1\x01k", b"\xa1\x01\0"], true),
+            (APPLICATION_PROPERTIES, &[b"\xa1\x01k", b"\x72\x7f\x80\0\0"], true),
             (
                 PROPERTIES,
                 &[b"\xa1\x2durn:uuid:00000000-0000-0000-0000-00000000000a"],

@@ -9,6 +9,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::drain::{BODY_BYTES_MAX, Drain, Room};
+use super::obstacles;
 use super::report::{Report, Row};
 use super::selection::{Queue, Selection};
 use super::source::{Source, describe};
@@ -207,7 +208,7 @@ pub(super) async fn backlog(
         } else if size > body_bytes_max {
             report.note(format!("{label} has {}, and RabbitMQ does not report its largest message; one above {limit} would stay", bytes(size)));
         }
-        if let Some(why) = queue.why_unreadable(selection.source).filter(|_| count > 0) {
+        if let Some(why) = obstacles::of_settings(&queue, selection.source).filter(|_| count > 0) {
             report.obstacle(format!("{label}: {why}"));
         }
         if let Some(count @ 1..) = queue.withheld_count() {
@@ -220,9 +221,11 @@ pub(super) async fn backlog(
             ));
         }
         if queue.consumers > Some(0) && !queue.is_stream() {
-            report.note(format!(
-                "{label} has consumers on RabbitMQ, which share its messages with this command"
-            ));
+            let effect = match queue.version(selection.source) {
+                Some(_) => "share its messages with this command",
+                None => "get its messages until they stop",
+            };
+            report.note(format!("{label} has consumers on RabbitMQ, which {effect}"));
         }
         report.add(Row::of(&queue, Row::count_of(details)));
     }

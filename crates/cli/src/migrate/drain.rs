@@ -13,10 +13,10 @@ use super::delays::{self, Delays};
 use super::pace::Pace;
 use super::reader::{BATCH_BYTES, Reader};
 use super::selection::Queue;
-use super::session;
 use super::source::{Source, describe};
 use super::stream::StreamCopy;
 use super::taken::{Fidelity, Form, Taken};
+use super::{obstacles, session};
 use crate::values::{bytes, messages};
 
 /// The protocol's limit. A node may have a lower one.
@@ -55,10 +55,8 @@ pub(super) struct Drain {
     is_at_limit: bool,
     /// A connection broke while such messages were under way.
     pub(super) may_have_lost: bool,
-    /// See [`Reader::has_lost_round`].
-    pub(super) has_lost_round: bool,
-    /// RabbitMQ has failed to deliver a message. That may have had another cause, or a survey may avoid it, so it is tried once more.
-    has_failed_to_deliver: bool,
+    /// RabbitMQ has failed in a delivery of a quorum queue, and has taken back messages that may have been at the delivery limit.
+    pub(super) has_failed_to_deliver: bool,
     /// When this drain last postponed the queue's expiry here.
     renewed_at: Option<Instant>,
     /// Halved when a batch is refused, to find the message at fault.
@@ -115,7 +113,6 @@ impl Drain {
             pace: Pace::new(),
             is_at_limit: false,
             may_have_lost: false,
-            has_lost_round: false,
             has_failed_to_deliver: false,
             renewed_at: None,
             batch_max: PUBLISH_MESSAGES_MAX,
@@ -215,7 +212,7 @@ impl Drain {
 
     async fn try_step(&mut self, source: &Source, client: &Client) -> anyhow::Result<bool> {
         let reader = open(&mut self.reader, source, &self.queue).await?;
-        let (mut ready, began) = (None, Instant::now());
+        let (mut counted, began) = (None, Instant::now());
         if reader.is_between_rounds() {
             let counts = reader.counts().await?;
             self.observe(counts);
@@ -227,18 +224,7 @@ impl Drain {
                 let text = "it is an auto-delete queue, and is left to its consumers there".to_owned();
                 return Err(Problem::new(ProblemKind::Blocked, text).into());
             }
-            if let Some(why) = self.queue.why_unreadable(source) {
-                return Err(Problem::new(ProblemKind::Refused, why).into());
-            }
-            if self
-                .reader
-                .as_ref()
-                .is_some_and(|reader| reader.blocks_itself(&self.queue))
-            {
-                let text = "it has a single active consumer, so the messages behind one of AMQP 1.0 that stays are not moved";
-                return Err(Problem::new(ProblemKind::Refused, text.to_owned()).into());
-            }
-            ready = Some(counts.ready);
+            counted = Some(counts);
         }
         let reader = self.reader.as_mut().expect("it was opened");
         let details = reader
@@ -250,12 +236,15 @@ impl Drain {
         if here.consumers + here.leased + here.acked > 0 {
             self.delays.mark_consumed();
         }
-        if let Some(ready) = ready {
+        if let Some(counts) = counted {
             if self.delays.is_waiting() {
                 return Err(delays::waiting(&self.queue).into());
             }
             if room.count == 0 {
                 return Err(Problem::full("its length limit is reached").into());
+            }
+            if let Some(problem) = obstacles::of_round(&self.queue, source, reader, counts, room.count) {
+                return Err(problem.into());
             }
             if reader.held_count() >= REFUSED_MAX {
                 let text =
@@ -263,11 +252,11 @@ impl Drain {
                 return Err(Problem::new(ProblemKind::Refused, text).into());
             }
             let round_max = if self.is_at_limit { 1 } else { self.pace.round_max };
-            let count = ready.min(room.count).min(round_max.into()).try_into()?;
+            let count = counts.ready.min(room.count).min(round_max.into()).try_into()?;
             reader.begin_round(source, &self.queue, count, None).await?;
         }
         reader.receive(source, &self.queue, self.delays.may_delay).await?;
-        if let Some(ready) = ready.filter(|_| reader.received.is_empty()) {
+        if let Some(Counts { ready, .. }) = counted.filter(|_| reader.received.is_empty()) {
             reader.settle(source, &self.queue).await?;
             let text = format!(
                 "RabbitMQ delivers none of its {}; stop its consumers there",
@@ -290,7 +279,7 @@ impl Drain {
             return Err(delays::waiting(&self.queue).into());
         }
         // A round of several batches is judged by its first.
-        if ready.is_some() {
+        if counted.is_some() {
             self.pace
                 .observe(count, largest_bytes.unwrap_or(0), began.elapsed());
         }
@@ -452,7 +441,6 @@ impl Drain {
         let is_broken = outcome.as_ref().is_err_and(|error| !error.is::<Problem>());
         if let Some(mut reader) = self.reader.take() {
             self.take_copies(&mut reader);
-            self.has_lost_round |= reader.has_lost_round;
             match reader.is_idle() {
                 true if is_broken => {}
                 true => source.keep(&self.queue.vhost, reader.connections),
@@ -465,12 +453,15 @@ impl Drain {
             }
         }
         outcome.map_err(|error| {
+            // Such a read meets a message of 1.0 only if the queue's head has changed, which the next survey sees.
+            let is_second_read = error.is::<Closed>() && self.queue.version(source).is_none();
             let mut problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
-            self.has_lost_round |= problem.kind == ProblemKind::Unreadable && self.queue.is_quorum();
-            if problem.kind == ProblemKind::Unreadable
-                && !std::mem::replace(&mut self.has_failed_to_deliver, true)
-            {
-                problem.kind = ProblemKind::Failed;
+            if is_broken && problem.kind == ProblemKind::Unreadable {
+                let has_failed_before =
+                    std::mem::replace(&mut self.has_failed_to_deliver, self.queue.is_quorum());
+                if is_second_read && !has_failed_before {
+                    problem.kind = ProblemKind::Failed;
+                }
             }
             if self.stream.as_ref().is_some_and(|it| !it.is_current) {
                 self.reader = None;
@@ -604,10 +595,11 @@ impl Problem {
         Self::new(ProblemKind::Blocked, text)
     }
 
-    fn unreadable(version: &str) -> Self {
+    /// `version` is that of the read, and `example` a message of the `other` version that RabbitMQ cannot convert.
+    fn unreadable(version: &str, other: &str, example: &str) -> Self {
         let text = format!(
-            "RabbitMQ fails to deliver a message over AMQP {version}; take that message with a client of its own version before you \
-             run this command again, because each try counts toward its delivery limit"
+            "RabbitMQ fails to deliver a message over AMQP {version}, as it does for one of {other} with {example}, and each try counts \
+             toward its delivery limit; if all its messages are of {other}, name it with --queue, and add --published-over {other}"
         );
         Self::new(ProblemKind::Unreadable, text)
     }
@@ -634,10 +626,10 @@ impl Problem {
             }) => ProblemKind::Refused,
             // Its other internal errors, such as those of an outage, have an explanation.
             Some(Closed { code: 541, text }) if text == "INTERNAL_ERROR" => {
-                return Self::unreadable("0-9-1, as it does for one of 1.0 with a UUID among its properties");
+                return Self::unreadable("0-9-1", "1.0", "a UUID among its properties");
             }
-            _ if session::crash(error).is_some() => {
-                return Self::unreadable("1.0, as it does for one of 0-9-1 with a decimal header");
+            _ if session::has_crashed(error) => {
+                return Self::unreadable("1.0", "0-9-1", "a decimal header");
             }
             _ if error.downcast_ref().is_some_and(is_lasting) => ProblemKind::Refused,
             _ => ProblemKind::Failed,

@@ -20,7 +20,6 @@ use super::channel::Counts;
 use super::connections::Connections;
 use super::copy;
 use super::selection::Queue;
-use super::session::is_failed_conversion;
 use super::source::Source;
 use super::survey::{Facts, Survey};
 use super::taken::{Form, Tag, Taken, Version};
@@ -48,8 +47,9 @@ pub(super) struct Reader {
     /// The refused messages that will survive their return, and the others.
     refused: Vec<Tag>,
     endangered: Vec<Taken>,
-    /// RabbitMQ has taken back the messages of a round that this reader has not seen, so one at the delivery limit may be gone.
-    pub(super) has_lost_round: bool,
+    /// The rounds over 0-9-1 that have a refused message, and whether the last is one. A quorum queue still counts their consumers.
+    refusing_rounds: u64,
+    is_refusing: bool,
     /// How many messages were replaced by copies, by the queue that has those.
     pub(super) copies: BTreeMap<String, u64>,
 }
@@ -79,7 +79,8 @@ impl Reader {
             stored: Vec::new(),
             refused: Vec::new(),
             endangered: Vec::new(),
-            has_lost_round: false,
+            refusing_rounds: 0,
+            is_refusing: false,
             copies: BTreeMap::new(),
         })
     }
@@ -95,7 +96,7 @@ impl Reader {
 
     /// Whether a new reader could take its place.
     pub(super) fn is_idle(&self) -> bool {
-        self.is_between_rounds() && self.held_count() == 0 && !self.survey.has_plan()
+        self.is_between_rounds() && self.held_count() == 0 && self.survey.is_idle()
     }
 
     /// The messages that return to the queue when the connections close, without those that have not arrived.
@@ -106,7 +107,7 @@ impl Reader {
     pub(super) async fn counts(&mut self) -> Result<Counts> {
         let counts = self.connections.channel.counts(&self.name).await?;
         if counts.ready == 0 {
-            self.survey.forget();
+            self.survey = Survey::default();
         }
         Ok(counts)
     }
@@ -130,6 +131,7 @@ impl Reader {
                 session.consume(&queue.name, count, offset);
             }
         }
+        self.is_refusing = false;
         self.round = Some(Round {
             version,
             count_max,
@@ -180,26 +182,35 @@ impl Reader {
             && let Some(round) = &mut self.round
         {
             let next = match (round.version, &mut self.connections.session) {
-                (Version::Amqp1, Some(session)) => session.next().await.map(|it| it.map(Taken::from)),
-                _ => (self.connections.channel.next(&self.name).await).map(|it| it.map(Taken::from)),
+                (Version::Amqp1, Some(session)) => session.next().await?.map(Taken::from),
+                _ => (self.connections.channel.next(&self.name).await?).map(Taken::from),
             };
-            match next {
-                Ok(Some(taken)) => {
-                    round.is_among_returns = queue.is_quorum() && taken.is_redelivered();
-                    if let Some(taken) = self.sort(source, taken, may_delay) {
-                        bytes += taken.bytes();
-                        self.received.push_back(taken);
-                    }
-                }
-                Ok(None) => self.end_round(queue).await?,
-                Err(error) if self.version.is_none() && is_failed_conversion(&error) => {
-                    self.survey.plan_blind(round.asked);
-                    self.forget_session();
-                }
-                Err(error) => return Err(error),
+            let Some(mut taken) = next else {
+                self.end_round(queue).await?;
+                continue;
+            };
+            round.is_among_returns = queue.is_quorum() && taken.is_redelivered();
+            if queue.is_stream() && matches!(&taken.form, Form::Amqp1(it) if it.has_invalid_text()) {
+                taken = self.read_again(taken).await?;
+            }
+            if let Some(taken) = self.sort(source, taken, may_delay) {
+                bytes += taken.bytes();
+                self.received.push_back(taken);
             }
         }
         Ok(())
+    }
+
+    /// Reads a stream's message over 0-9-1, unless retention has removed it.
+    async fn read_again(&mut self, mut taken: Taken) -> Result<Taken> {
+        let (channel, offset) = (&mut self.connections.channel, taken.stream_offset()?);
+        channel.consume(&self.name, 1, Some(offset));
+        while let Some(delivery) = channel.next(&self.name).await? {
+            if delivery.stream_offset() == Some(offset) {
+                taken = delivery.into();
+            }
+        }
+        Ok(taken)
     }
 
     fn sort(&mut self, source: &Source, taken: Taken, may_delay: bool) -> Option<Taken> {
@@ -239,17 +250,6 @@ impl Reader {
         Ok(())
     }
 
-    /// RabbitMQ has ended the session, and has taken back its messages.
-    fn forget_session(&mut self) {
-        let is_held = |tag: Tag| matches!(tag, Tag::Basic(_));
-        self.received.retain(|it| is_held(it.tag()));
-        self.endangered.retain(|it| is_held(it.tag()));
-        self.stored.retain(|tag| is_held(*tag));
-        self.refused.retain(|tag| is_held(*tag));
-        (self.connections.session, self.round) = (None, None);
-        self.has_lost_round = self.delivery_limit.is_some();
-    }
-
     /// The first `count` received messages are stored here.
     pub(super) fn mark_stored(&mut self, count: usize) {
         self.stored
@@ -258,6 +258,9 @@ impl Reader {
 
     /// The first received message stays on RabbitMQ.
     pub(super) fn mark_refused(&mut self) {
+        if let Some(Tag::Basic(_)) = self.received.front().map(Taken::tag) {
+            self.refusing_rounds += u64::from(!std::mem::replace(&mut self.is_refusing, true));
+        }
         match self.received.pop_front() {
             Some(taken) if self.can_stay(&taken) => self.refused.push(taken.tag()),
             taken => self.endangered.extend(taken),
@@ -285,14 +288,33 @@ impl Reader {
     }
 
     /// Whether its link of AMQP 1.0 has messages that are not stored.
-    fn holds_over_link(&self) -> bool {
+    pub(super) fn holds_over_link(&self) -> bool {
         let unmoved = self.received.iter().chain(&self.endangered).map(Taken::tag);
         (unmoved.chain(self.refused.iter().copied())).any(|tag| matches!(tag, Tag::Amqp1(_)))
     }
 
-    /// Whether a refused message keeps its link the single active consumer, so that a second read would get nothing.
-    pub(super) fn blocks_itself(&self, queue: &Queue) -> bool {
-        self.version.is_none() && queue.has_single_active_consumer() && self.holds_over_link()
+    /// Whether it reads each message over both versions if necessary.
+    pub(super) fn surveys(&self) -> bool {
+        self.version.is_none()
+    }
+
+    /// Whether that uses attempts.
+    pub(super) fn uses_attempts(&self) -> bool {
+        self.survey_attempts > 0 && self.delivery_limit.is_some_and(|limit| limit < u64::MAX)
+    }
+
+    /// Whether the queue has consumers besides its own.
+    pub(super) fn has_rivals(&self, queue: &Queue, counts: Counts) -> bool {
+        let cancelled = if queue.is_quorum() {
+            self.refusing_rounds
+        } else {
+            0
+        };
+        counts.consumers > cancelled + u64::from(self.holds_over_link())
+    }
+
+    pub(super) fn keeps_missing(&self) -> bool {
+        self.survey.keeps_missing()
     }
 
     /// Prepares the close of the connections: the round ends, and each message is acked or will survive its return, unless

@@ -28,14 +28,7 @@ pub(super) fn unseen(drain: &Drain, totals: Listing<'_>) -> Option<(Option<u64>,
             Some(left + held + withheld_count),
             format!("its consumers there hold {held}; stop them, and run this command again"),
         ),
-        _ if withheld_count > 0 => {
-            let known = if listed.messages_delayed.is_some() {
-                listed
-            } else {
-                &drain.queue
-            };
-            (Some(left + withheld_count), withheld(withheld_count, known))
-        }
+        _ if withheld_count > 0 => (Some(left + withheld_count), withheld(withheld_count, listed)),
         (Some(count), _) if count <= left => return None,
         (Some(count), _) => (
             Some(count),

@@ -156,7 +156,7 @@ impl Report {
             && let missing @ 1.. = before.saturating_sub(drain.moved + left)
         {
             let missing = messages(missing);
-            match drain.has_lost_round {
+            match drain.has_failed_to_deliver {
                 true => self.problem(
                     Class::Unknown,
                     format!("{label}: {missing} left it meanwhile, and RabbitMQ has failed in a delivery, so its delivery limit may have dropped them"),
@@ -177,7 +177,7 @@ impl Report {
         }
         if let count @ 1.. = drain.unsure_count {
             self.note(format!(
-                "{label}: {} could be read over only one version of AMQP, so RabbitMQ may have converted them from the other",
+                "{label}: {} could not be compared over both versions of AMQP, so RabbitMQ may have converted them",
                 messages(count)
             ));
         }

@@ -13,7 +13,7 @@ use crate::exit::Failure;
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
                       messages,messages_ready,messages_unacknowledged,message_bytes,consumers,segments,messages_delayed,last_delayed_at";
 const TOTALS: &str = "queues?disable_stats=true&enable_queue_totals=true&\
-                      columns=vhost,name,type,messages,messages_ready,messages_unacknowledged,messages_delayed,last_delayed_at";
+                      columns=vhost,name,type,messages,messages_ready,messages_unacknowledged";
 const POLICY_NAMES: &str = "queues?disable_stats=true&columns=vhost,name,policy";
 /// The keys of a policy that decide whether messages wait in a queue.
 const DELAY_KEYS: [&str; 2] = ["message-ttl", "dead-letter-exchange"];
@@ -144,7 +144,17 @@ impl<'a> Selection<'a> {
 
     /// The queues with only their counts, which RabbitMQ reads past its statistics. Those of classic queues are current.
     pub(super) async fn totals(&self) -> Result<Vec<Queue>, Failure> {
-        self.list(TOTALS).await
+        let mut totals = self.list(TOTALS).await?;
+        // Only the statistics tell the delayed ones.
+        if totals.iter().any(|queue| queue.withheld_count() > Some(0)) {
+            for listed in self.list(QUEUES).await? {
+                if let Ok(place) = totals.binary_search_by_key(&listed.id(), Queue::id) {
+                    totals[place].messages_delayed = listed.messages_delayed;
+                    totals[place].last_delayed_at = listed.last_delayed_at;
+                }
+            }
+        }
+        Ok(totals)
     }
 
     async fn list(&self, path: &str) -> Result<Vec<Queue>, Failure> {
@@ -206,8 +216,9 @@ impl<'a> Selection<'a> {
         retain(&mut file, "bindings", |it| {
             it["destination_type"] == "queue" && is_listed(it, "destination")
         });
-        let lists = ["vhosts", "exchanges", "queues", "bindings"];
-        Ok(Value::from_iter(lists.map(|list| (list, file[list].take()))))
+        // The version decides which rules a quorum queue gets.
+        let keys = ["rabbit_version", "vhosts", "exchanges", "queues", "bindings"];
+        Ok(Value::from_iter(keys.map(|key| (key, file[key].take()))))
     }
 
     async fn exported(&self) -> Result<Value, Failure> {
@@ -312,33 +323,13 @@ impl Queue {
             .or(self.is_stream().then_some(Version::Amqp1))
     }
 
-    /// Why its messages cannot be read as they were published.
-    pub(super) fn why_unreadable(&self, source: &Source) -> Option<String> {
-        let retries = [
+    /// Whether a message that is returned without a failure waits for a retry.
+    pub(super) fn delays_returns(&self) -> bool {
+        let kinds = [
             &self.arguments["x-delayed-retry-type"],
             &self.effective_policy_definition["delayed-retry-type"],
         ];
-        let why = match self.version(source) {
-            None | Some(Version::Amqp1) if self.auto_delete => {
-                let text = "a read over AMQP 1.0 would delete it, because it is an auto-delete queue; let its consumers empty it, or \
-                            name it with --queue, and add --published-over 0-9-1 if that is true of its messages";
-                return Some(text.to_owned());
-            }
-            Some(_) => return None,
-            None if matches!(self.delivery_limit(source), Some(0 | 1)) && source.counts_all_returns() => {
-                "that would use up their attempts"
-            }
-            None if !source.counts_all_returns()
-                && retries.iter().any(|it| *it == "all" || *it == "returned") =>
-            {
-                "it delays the messages that return"
-            }
-            None => return None,
-        };
-        Some(format!(
-            "its messages cannot be read over both versions of AMQP, because {why}; name it with --queue, and add \
-             --published-over 0-9-1 or --published-over 1.0"
-        ))
+        kinds.into_iter().any(|kind| kind == "all" || kind == "returned")
     }
 
     /// The lower of its argument `x-KEY` and its policy's `KEY`. A negative value is no limit, and yields `u64::MAX`.

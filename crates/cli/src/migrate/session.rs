@@ -134,14 +134,7 @@ impl Session {
     }
 }
 
-/// The description of the crash with which RabbitMQ has ended the session.
-pub(super) fn crash(error: &anyhow::Error) -> Option<&str> {
-    let text = &error.downcast_ref::<Refusal>()?.text;
-    text.starts_with("Session error").then_some(text)
-}
-
-/// Whether it has crashed because it could not convert a message of 0-9-1, such as one with a decimal header.
-pub(super) fn is_failed_conversion(error: &anyhow::Error) -> bool {
-    const SIGNS: [&str; 3] = ["mc_amqp", "amqp10_", "bad_return_value"];
-    crash(error).is_some_and(|text| SIGNS.iter().any(|sign| text.contains(sign)))
+/// Whether RabbitMQ's session has crashed, as it does when it cannot convert a message of 0-9-1.
+pub(super) fn has_crashed(error: &anyhow::Error) -> bool {
+    (error.downcast_ref::<Refusal>()).is_some_and(|it| it.text.starts_with("Session error"))
 }

@@ -39,6 +39,8 @@ pub(super) struct Source {
     pub(super) overview: Overview,
     /// The version of AMQP over which all messages were published, if that is known.
     pub(super) published_over: Option<Version>,
+    /// The run goes on until it is stopped.
+    pub(super) is_followed: bool,
     /// The candidates for AMQP. The first is the one that last accepted a connection.
     amqp: RefCell<VecDeque<Url>>,
     /// Of each policy that has one, with its vhost and pattern.
@@ -94,6 +96,7 @@ impl Source {
             tls: connector(args).map_err(Failure::Usage)?,
             overview: Overview::default(),
             published_over: args.published_over,
+            is_followed: args.follow,
             amqp: RefCell::default(),
             delivery_limits: RefCell::default(),
             idle: RefCell::default(),

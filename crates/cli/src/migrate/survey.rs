@@ -3,35 +3,31 @@
 //! RabbitMQ converts a message for a consumer of the other version, which loses a part of it, and does not say that it has. So a message
 //! is first read over 1.0. If it may be a conversion, it is returned and read again over 0-9-1, which has all of such a message.
 //!
-//! To keep the order, the rest of its round is returned with it, and then read in runs of one version.
+//! To keep the order, the rest of its round is returned with it, and then read in runs of one version. That needs the queue's head to stay as it
+//! is, so the queue must have no other consumers.
 
 use std::collections::{HashSet, VecDeque};
 
 use super::taken::{Fidelity, Tag, Taken, Version};
 
+/// The plans in a row that may fail. Each new one uses an attempt of the messages that the last has left.
+const MISSES_MAX: u8 = 2;
+
 #[derive(Default)]
 pub(super) struct Survey {
-    /// How the next messages of the queue are read, as far as that is known.
-    plan: VecDeque<Read>,
-    /// The digests of the messages that are planned for 0-9-1.
-    expected: HashSet<u64>,
-    /// Of the current round.
-    read: Read,
+    /// The versions of the next messages of the queue, as far as they are known.
+    plan: VecDeque<Version>,
+    /// The digests of the planned messages, by version.
+    basic: HashSet<u64>,
+    native: HashSet<u64>,
+    /// The current round is over 0-9-1.
+    is_second_read: bool,
     /// A message of this round waits for its TTL, so the reader will return the rest.
     is_parking: bool,
+    /// The plans in a row whose second read has met other messages.
+    misses: u8,
     /// The deliveries of this round that are to be returned.
     pub(super) returning: Vec<Tag>,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum Read {
-    /// Over 1.0.
-    #[default]
-    First,
-    /// Over 0-9-1.
-    Again,
-    /// Over 0-9-1 alone, because RabbitMQ has failed to deliver it or one near it over 1.0.
-    Blind,
 }
 
 /// What the reader knows of a message.
@@ -47,41 +43,67 @@ pub(super) struct Facts {
 impl Survey {
     /// Begins a round of at most `count_max` messages, and returns its version and its size.
     pub(super) fn begin_round(&mut self, count_max: u16) -> (Version, u16) {
-        (self.read, self.is_parking) = (self.plan.front().copied().unwrap_or_default(), false);
+        let version = self.plan.front().copied().unwrap_or(Version::Amqp1);
+        (self.is_second_read, self.is_parking) = (version == Version::Basic, false);
         let run = self.plan.iter().take(count_max.into());
-        let count = run.take_while(|read| **read == self.read).count();
+        let count = run.take_while(|planned| **planned == version).count();
         self.plan.drain(..count);
-        match self.read {
-            Read::First if count == 0 => (Version::Amqp1, count_max),
-            Read::First => (Version::Amqp1, count as u16),
-            Read::Again | Read::Blind => (Version::Basic, count as u16),
-        }
+        (version, if count == 0 { count_max } else { count as u16 })
     }
 
     /// Returns a message of the round, unless it is to be [returned](Self::returning) to the queue.
     pub(super) fn sort(&mut self, mut taken: Taken, facts: Facts) -> Option<Taken> {
-        let is_next = self.returning.is_empty();
-        self.is_parking |= self.read == Read::First && is_next && facts.waits;
-        taken.fidelity = match self.read {
-            Read::Blind => Fidelity::Unsure,
-            Read::Again if taken.is_redelivered() && self.expected.contains(&taken.digest()) => {
-                Fidelity::Exact
-            }
-            Read::First if facts.is_native && (is_next || !facts.survives_return) => Fidelity::Exact,
-            Read::First if self.is_parking => Fidelity::Parked,
-            _ if !facts.survives_return => Fidelity::Unsure,
-            // Other consumers, a TTL or a priority have changed the queue's head.
-            Read::Again => {
-                self.plan.clear();
-                self.returning.push(taken.tag());
-                return None;
-            }
-            Read::First => {
-                self.plan_return(&taken, facts.is_native);
-                return None;
-            }
-        };
+        taken.fidelity = match self.is_second_read {
+            true => self.sort_second(&taken, facts),
+            false => self.sort_first(&taken, facts),
+        }?;
         Some(taken)
+    }
+
+    fn sort_first(&mut self, taken: &Taken, facts: Facts) -> Option<Fidelity> {
+        let is_next = self.returning.is_empty();
+        self.is_parking |= is_next && facts.waits;
+        if facts.is_native && (is_next || !facts.survives_return) {
+            return Some(Fidelity::Exact);
+        } else if self.is_parking {
+            return Some(Fidelity::Parked);
+        } else if !facts.survives_return {
+            return Some(Fidelity::Unsure);
+        }
+        if is_next {
+            self.plan.clear();
+            self.basic.clear();
+            self.native.clear();
+        }
+        let (version, digests) = match facts.is_native {
+            true => (Version::Amqp1, &mut self.native),
+            false => (Version::Basic, &mut self.basic),
+        };
+        digests.insert(taken.digest());
+        self.plan.push_back(version);
+        self.returning.push(taken.tag());
+        None
+    }
+
+    /// A TTL, a priority or another client may have changed the queue's head since the first read.
+    fn sort_second(&mut self, taken: &Taken, facts: Facts) -> Option<Fidelity> {
+        let (digest, is_next) = (taken.digest(), self.returning.is_empty());
+        if taken.is_redelivered() && self.basic.contains(&digest) {
+            if is_next && self.plan.is_empty() {
+                self.misses = 0;
+            }
+            return Some(if self.native.contains(&digest) {
+                Fidelity::Unsure
+            } else {
+                Fidelity::Exact
+            });
+        } else if !facts.survives_return {
+            return Some(Fidelity::Unsure);
+        }
+        self.misses = self.misses.saturating_add(is_next.into());
+        self.plan.clear();
+        self.returning.push(taken.tag());
+        None
     }
 
     /// Whether it has returned messages that it has not read again.
@@ -89,28 +111,13 @@ impl Survey {
         !self.plan.is_empty()
     }
 
-    pub(super) fn forget(&mut self) {
-        self.plan.clear();
+    /// Whether a new survey could take its place.
+    pub(super) fn is_idle(&self) -> bool {
+        !self.has_plan() && self.misses == 0
     }
 
-    /// RabbitMQ has failed in a round of this size over 1.0, and has taken back all its messages.
-    pub(super) fn plan_blind(&mut self, count: usize) {
-        self.returning.clear();
-        self.plan = vec![Read::Blind; count].into();
-    }
-
-    fn plan_return(&mut self, taken: &Taken, is_native: bool) {
-        if self.returning.is_empty() {
-            self.plan.clear();
-            self.expected.clear();
-        }
-        self.returning.push(taken.tag());
-        if is_native {
-            self.plan.push_back(Read::First);
-        } else {
-            self.plan.push_back(Read::Again);
-            self.expected.insert(taken.digest());
-        }
+    pub(super) fn keeps_missing(&self) -> bool {
+        self.misses >= MISSES_MAX
     }
 }
 
@@ -172,6 +179,19 @@ mod tests {
         let kept = [('b', Fidelity::Exact), ('z', Fidelity::Unsure)];
         assert_eq!(round(&mut survey, "bEz").1, kept);
         assert!(survey.returning.len() == 1 && !survey.has_plan());
+    }
+
+    #[test]
+    fn plans_that_fail_in_a_row_are_counted() {
+        let mut survey = Survey::default();
+        for keeps_missing in [false, true] {
+            round(&mut survey, "ab");
+            round(&mut survey, "EF");
+            assert_eq!(survey.keeps_missing(), keeps_missing);
+        }
+        round(&mut survey, "ab");
+        round(&mut survey, "ab");
+        assert!(survey.is_idle());
     }
 
     #[test]

@@ -139,7 +139,9 @@ impl Taken {
     /// It is the same over both versions.
     pub(super) fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        (&self.exchange, &self.routing_key, &self.body).hash(&mut hasher);
+        // Over 1.0, such an id is no text.
+        let id = self.id().filter(|id| !id.starts_with(b"urn:uuid:"));
+        (&self.exchange, &self.routing_key, &self.body, id).hash(&mut hasher);
         hasher.finish()
     }
 }
