@@ -202,7 +202,7 @@ fn during_an_alarm_few_are_kept_however_short_they_are() {
 #[test]
 fn a_stream_counts_those_of_a_dead_letter() {
     let mut log = Log::new();
-    log.declare("dead", stream());
+    log.declare("dead", stream(patch!()));
     log.declare("jobs", patch!(dead_letter_queue: Some(queue("dead"))));
     log.publish("jobs", &[0]);
     let held = [log.get("jobs").unwrap()];

@@ -1,6 +1,5 @@
 //! The rules of RabbitMQ's quorum queues: their defaults, returns, strict priorities and deferred messages.
 
-use std::assert_matches;
 use std::collections::BTreeMap;
 
 use quorate_core::MachineVersion;
@@ -11,7 +10,7 @@ use quorate_core::command::{
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, VhostName};
 use quorate_core::limits::SESSION_LEASE;
-use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::outcome::Reply;
 use quorate_core::policy::PolicyKind;
 use quorate_core::quota::{Quota, QuotaOwner};
 
