@@ -25,7 +25,7 @@ from migration import (
 from proton import Message
 
 from harness import rabbitmq
-from harness.process import wait_for
+from harness.process import wait_for, wait_for_count
 
 TENANT = uuid.UUID(int=7)
 # RabbitMQ drops this header for a consumer of 1.0.
@@ -256,11 +256,12 @@ def test_a_large_backlog_of_amqp_1_is_read_once(brokers: Brokers) -> None:
 
 def use_attempts(brokers: Brokers, count: int) -> None:
     """Of the first message in the queue `jobs`."""
-    with client(brokers, PORT) as there:
-        receiver = there.receiver("/queues/jobs")
-        for _ in range(count):
-            receiver.receive().modify(failed=True)
-        there.detach(receiver.link)
+    for _ in range(count):
+        with brokers.there() as channel:
+            backlog = ready(channel, "jobs")
+            channel.basic_get("jobs")
+            channel.basic_reject(1)
+            wait_for_count("its return", lambda: ready(channel, "jobs"), backlog)
 
 
 def client(brokers: Brokers, port: int | None = None) -> Client:
