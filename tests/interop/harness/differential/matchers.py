@@ -214,7 +214,8 @@ def dead_letter_waits(case: Difference) -> bool:
 def dead_letter_is_kept(case: Difference) -> bool:
     """A letter that RabbitMQ has dropped keeps its queue from being empty, or arrives once it has a route."""
     is_not_empty = case.errors == [None, 406] and bool(case.step.fields.get("if_empty"))
-    gets_route = case.step.method in ("exchange.declare", "exchange.bind", "queue.bind", "queue.declare")
+    routing_methods = ("exchange.declare", "exchange.bind", "queue.bind", "queue.declare", "policy.set")
+    gets_route = case.step.method in routing_methods
     arrives = gets_route and _only_messages_differ(case) and _holds_more(case.ours, case.theirs)
     return _has_dead_letter_exchange(case) and (is_not_empty or arrives)
 
