@@ -75,7 +75,12 @@ impl StateMachine {
         if check_annotations(&merged).is_err() {
             merged.clone_from(new);
         }
-        let (after, bytes_max) = (annotation_bytes(&merged), before.max(ANNOTATIONS_BYTES_MIN));
+        let bytes_min = if self.is_far_past_quota(queue) {
+            0
+        } else {
+            ANNOTATIONS_BYTES_MIN
+        };
+        let (after, bytes_max) = (annotation_bytes(&merged), before.max(bytes_min));
         let has_room = self.rules.has(OldRule::AnnotationsUncounted)
             || after <= bytes_max && merged.len() <= count_max
             || self.is_within_copy_limits(queue, after.saturating_sub(before) as u64);

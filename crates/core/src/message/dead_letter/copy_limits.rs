@@ -103,10 +103,24 @@ impl StateMachine {
         })
     }
 
+    /// Whether an owner of this queue holds twice the bytes of its quota.
+    pub(crate) fn is_far_past_quota(&self, queue: QueueId) -> bool {
+        let (Some(usage), head) = (&self.usage.bytes, &self.existing_queue(queue).head) else {
+            return false;
+        };
+        QuotaOwner::of_queue(&head.name, &head.settings).any(|owner| {
+            (self.byte_limit(&owner)).is_some_and(|limit| usage.of(&owner).cast_unsigned() / 2 > limit)
+        })
+    }
+
     fn copy_limit(&self, owner: &QuotaOwner) -> Option<u64> {
         if self.copy_limits.is_alarm && matches!(owner, QuotaOwner::Vhost(_)) {
             return Some(0);
         }
+        self.byte_limit(owner)
+    }
+
+    fn byte_limit(&self, owner: &QuotaOwner) -> Option<u64> {
         let set = self.copy_limits.bytes.get(owner).copied();
         set.or_else(|| self.quotas().get(owner)?.bytes)
     }

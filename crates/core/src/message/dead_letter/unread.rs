@@ -20,6 +20,10 @@ use crate::queue::capacity::Evictions;
 use crate::queue::{Queue, State};
 
 use super::{Blocked, Locations};
+use crate::message::annotations::annotation_bytes;
+
+/// A letter is routed by its annotations as text, which can be this many times as long.
+const TEXT_FACTOR: u64 = 8;
 
 /// A dead letter that waits for its fields. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -146,6 +150,7 @@ impl StateMachine {
                 bytes += kept
                     .as_ref()
                     .map_or(record.content_bytes.into(), |kept| encoded_len(kept) as u64);
+                bytes += (record.annotations()).map_or(0, |it| TEXT_FACTOR * annotation_bytes(it) as u64);
                 is_within.then_some(UnreadLetter {
                     position,
                     id: record.id,

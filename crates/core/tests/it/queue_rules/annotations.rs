@@ -8,9 +8,10 @@ use quorate_core::command::{
     Verdict,
 };
 use quorate_core::effect::Leased;
-use quorate_core::ids::ShardId;
+use quorate_core::ids::{ShardId, VhostName};
 use quorate_core::limits::{ANNOTATIONS_BYTES_MAX, ANNOTATIONS_MAX, ANNOTATIONS_MIN};
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::quota::QuotaOwner;
 use quorate_core::stream::Start;
 
 use crate::log::{Log, annotations, patch, queue};
@@ -214,4 +215,19 @@ fn a_stream_counts_those_of_a_dead_letter() {
         },
     );
     assert_eq!(log.counts("dead").bytes, 101);
+}
+
+#[test]
+fn short_ones_stop_at_twice_the_quota() {
+    let mut log = Log::new();
+    log.declare("jobs", patch!());
+    log.publish("jobs", &[0; 10]);
+    log.run(Command::SetCopyLimits(CopyLimits {
+        bytes: [(QuotaOwner::Vhost(VhostName::default()), 200)].into(),
+        ..CopyLimits::default()
+    }));
+    while let Some(held) = log.get("jobs") {
+        log.settle(&[held], &Verdict::Annotate(with_bytes("a", 300)));
+    }
+    assert_eq!(log.counts("jobs").bytes, 10 + 2 * 300);
 }
