@@ -97,7 +97,7 @@ def test_a_full_queue_keeps_the_rest_on_rabbitmq_in_order(brokers: Brokers) -> N
 
 
 def test_an_oversized_message_stays_through_any_number_of_runs(brokers: Brokers) -> None:
-    brokers.fill("jobs", [*numbered(range(100)), OVERSIZED, *numbered(range(100, 500))], QUORUM | limit_of(2))
+    brokers.fill("jobs", [*numbered(range(100)), OVERSIZED, *numbered(range(100, 500))], QUORUM | limit_of(4))
     for _ in range(5):
         output = brokers.migrate(code=1)
         assert f"of {len(OVERSIZED)} bytes" in output and "left on RabbitMQ: 1" in output
@@ -247,7 +247,7 @@ def test_waiting_messages_expire_on_rabbitmq(brokers: Brokers) -> None:
     with brokers.start("--follow") as process, brokers.there() as channel:
         wait_for("the start", lambda: "following" in process.output())
         channel.confirm_delivery()
-        for queue, arguments in (("wait-classic", None), ("wait-quorum", QUORUM | limit_of(2))):
+        for queue, arguments in (("wait-classic", None), ("wait-quorum", QUORUM | limit_of(5))):
             channel.queue_declare(queue, durable=True, arguments=arguments)
             channel.basic_publish("", queue, b"first")
             channel.basic_publish("", queue, b"due", pika.BasicProperties(expiration="15000"))

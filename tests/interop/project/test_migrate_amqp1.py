@@ -50,7 +50,7 @@ def brokers(both: Brokers, request: pytest.FixtureRequest) -> Brokers:
     ("queue", "arguments"),
     [
         ("classic", {}),
-        ("quorum", QUORUM | limit_of(2)),
+        ("quorum", QUORUM | limit_of(4)),
         ("unlimited", QUORUM | limit_of(-1)),
         ("single", QUORUM | {"x-single-active-consumer": True}),
     ],
@@ -105,11 +105,16 @@ def test_more_rounds_than_rabbitmq_has_handles(brokers: Brokers) -> None:
     assert brokers.bodies_here("jobs") == bodies
 
 
-@pytest.mark.parametrize("queue", ["decimal", "typed"])
+@pytest.mark.parametrize("queue", ["decimal", "typed", "reply"])
 def test_what_rabbitmq_cannot_convert_stops_its_queue(brokers: Brokers, queue: str) -> None:
-    odd = PRICED if queue == "decimal" else pika.BasicProperties(type="amqp-1.0", delivery_mode=2)
+    not_text: Any = b"caf\xe9"
+    odd = {
+        "decimal": PRICED,
+        "typed": pika.BasicProperties(type="amqp-1.0", delivery_mode=2),
+        "reply": pika.BasicProperties(reply_to=not_text, delivery_mode=2),
+    }[queue]
     expected = [(odd if number % 9 == 4 else BASIC, b"%d" % number) for number in range(100)]
-    brokers.fill(queue, [], QUORUM | limit_of(2))
+    brokers.fill(queue, [], QUORUM | limit_of(3))
     with brokers.there() as channel:
         channel.confirm_delivery()
         for properties, body in expected:
@@ -120,11 +125,15 @@ def test_what_rabbitmq_cannot_convert_stops_its_queue(brokers: Brokers, queue: s
         assert [(properties, body) for _, properties, body in take_all(channel, queue)] == expected
 
 
-def test_a_message_with_no_attempt_left_is_moved_and_counted(brokers: Brokers) -> None:
-    brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(2))
-    use_attempts(brokers, 2)
-    assert "1 message could not be compared" in brokers.migrate()
-    assert brokers.bodies_here("jobs") == numbered(range(5))
+@pytest.mark.parametrize(("queue", "used"), [("few", 1), ("none", 3)])
+def test_a_message_that_is_short_of_attempts_stops_its_queue(brokers: Brokers, queue: str, used: int) -> None:
+    brokers.fill(queue, numbered(range(5)), QUORUM | limit_of(3))
+    use_attempts(brokers, queue, used)
+    output = brokers.migrate(f"--queue={queue}", code=1)
+    assert "too few attempts left" in output
+    assert ("1 message had no attempt left" in output) == (queue == "none")
+    brokers.migrate(f"--queue={queue}", "--published-over=0-9-1")
+    assert brokers.bodies_here(queue) == numbered(range(5))
 
 
 def test_a_message_that_a_failed_conversion_drops_fails_the_run(brokers: Brokers) -> None:
@@ -133,7 +142,7 @@ def test_a_message_that_a_failed_conversion_drops_fails_the_run(brokers: Brokers
         channel.confirm_delivery()
         channel.basic_publish("", "jobs", b"priced", PRICED)
     brokers.fill("jobs", numbered(range(5)), QUORUM | limit_of(2))
-    use_attempts(brokers, 2)
+    use_attempts(brokers, "jobs", 2)
     assert "may have dropped" in brokers.migrate(code=3)
 
 
@@ -147,7 +156,7 @@ def test_a_message_that_stays_stops_a_single_active_consumer(brokers: Brokers) -
 
 
 def test_an_oversized_message_stays_as_it_was_published(brokers: Brokers) -> None:
-    brokers.fill("jobs", [], QUORUM | limit_of(2))
+    brokers.fill("jobs", [], QUORUM | limit_of(3))
     with brokers.there() as channel, client(brokers, PORT) as there:
         channel.confirm_delivery()
         channel.basic_publish("", "jobs", OVERSIZED, BASIC)
@@ -201,7 +210,7 @@ def test_a_queue_is_left_to_its_consumers_until_they_stop(brokers: Brokers) -> N
 
 
 def test_only_follow_moves_a_quorum_queue_that_lacks_room(brokers: Brokers) -> None:
-    brokers.fill("jobs", numbered(range(30)), QUORUM | limit_of(2))
+    brokers.fill("jobs", numbered(range(30)), QUORUM | limit_of(4))
     with client(brokers, PORT) as there:
         there.receiver("/queues/jobs").drain()
     brokers.migrate("--no-messages")
@@ -254,14 +263,14 @@ def test_a_large_backlog_of_amqp_1_is_read_once(brokers: Brokers) -> None:
     assert brokers.bodies_here("jobs") == numbered(range(3000))
 
 
-def use_attempts(brokers: Brokers, count: int) -> None:
-    """Of the first message in the queue `jobs`."""
+def use_attempts(brokers: Brokers, queue: str, count: int) -> None:
+    """Of the queue's first message."""
     for _ in range(count):
         with brokers.there() as channel:
-            backlog = ready(channel, "jobs")
-            channel.basic_get("jobs")
+            backlog = ready(channel, queue)
+            channel.basic_get(queue)
             channel.basic_reject(1)
-            wait_for_count("its return", lambda: ready(channel, "jobs"), backlog)
+            wait_for_count("its return", lambda: ready(channel, queue), backlog)
 
 
 def client(brokers: Brokers, port: int | None = None) -> Client:

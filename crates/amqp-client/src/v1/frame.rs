@@ -13,7 +13,8 @@ pub(super) const SASL: u8 = 1;
 pub(super) const HEARTBEAT: &[u8] = &[0, 0, 0, 8, 2, AMQP, 0, 0];
 /// The largest frame that is sent or received.
 pub(super) const BYTES_MAX: usize = 128 << 10;
-pub(super) const NOT_AMQP: &str = "the answer is not AMQP 1.0";
+/// The text of the error for a frame that cannot be decoded.
+pub const NOT_AMQP: &str = "the answer is not AMQP 1.0";
 
 /// Appends a frame on channel 0. The parts of `payload` follow the performative.
 pub(super) fn put(output: &mut Vec<u8>, kind: u8, performative: &impl Serialize, payload: &[&[u8]]) {

@@ -18,6 +18,7 @@ pub(super) const DATA: [u8; 3] = [0, 0x53, 0x75];
 /// The places of fields in the header and in the properties.
 const TTL: usize = 2;
 const FIRST_ACQUIRER: usize = 3;
+const DELIVERY_COUNT: usize = 4;
 const MESSAGE_ID: usize = 0;
 const USER_ID: usize = 1;
 pub(super) const NULL: &[u8] = &[0x40];
@@ -124,6 +125,12 @@ impl Delivery {
     pub fn is_first_acquirer(&self) -> bool {
         self.field(HEADER, FIRST_ACQUIRER)
             .is_some_and(|value| TRUE.contains(&value))
+    }
+
+    /// The field of the header.
+    #[must_use]
+    pub fn delivery_count(&self) -> Option<u64> {
+        frame::number(self.field(HEADER, DELIVERY_COUNT)?)
     }
 
     /// The property, if it is a string or a binary.

@@ -4,12 +4,11 @@
 //! sections, properties and types. A message with anything else was published over 1.0.
 
 use bytes::Buf as _;
+use percent_encoding::percent_decode;
 
 use super::message::{ANNOTATIONS, APPLICATION_PROPERTIES, DATA, NULL, PROPERTIES, value_of};
 use super::{Delivery, frame};
 
-/// RabbitMQ adds these annotations to messages of both versions.
-const OF_BROKER: [&[u8]; 2] = [b"x-opt-deaths", b"x-opt-rabbitmq-received-time"];
 /// The longest name or id of 0-9-1.
 const SHORT_BYTES_MAX: usize = 255;
 /// A longer text of 0-9-1 becomes a binary, as does one with a zero byte.
@@ -17,24 +16,51 @@ const STRING_BYTES_MAX: usize = 4_096;
 const STRINGS: [u8; 2] = [0xa1, 0xb1];
 const SYMBOLS: [u8; 2] = [0xa3, 0xb3];
 /// A time further from 1970 is the overflow of a timestamp of 0-9-1 that was not in seconds.
-const MILLIS_MAX: i64 = 1 << 44;
+const MILLIS_MAX: i64 = 1 << 48;
+/// The lists and maps of an annotation are examined to this depth.
+const DEPTH_MAX: usize = 32;
+
+/// The version of AMQP over which a message was published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// Certainly 1.0.
+    Amqp1,
+    /// Only 1.0 delivers all that is seen of it, but a client of 0-9-1 may have published it.
+    Unclear,
+    /// 0-9-1 delivers all of it.
+    FitsBasic,
+}
 
 impl Delivery {
-    /// Whether it was certainly published over AMQP 1.0. `has_reply_addresses` says that the conversion turns `reply_to` into the
-    /// address of a queue, as it does from RabbitMQ 4.2 on.
+    /// `has_reply_addresses` says that the conversion turns `reply_to` into the address of a queue, as it does from RabbitMQ 4.2 on.
     #[must_use]
-    pub fn is_native(&self, has_reply_addresses: bool) -> bool {
-        let mut data_count = 0;
+    pub fn origin(&self, has_reply_addresses: bool) -> Origin {
+        // The body is encoded sections of 1.0 then, whichever version has carried them.
+        if self
+            .text_annotation("x-basic-type")
+            .is_some_and(|kind| kind == "amqp-1.0")
+        {
+            return Origin::Unclear;
+        }
+        let (mut data_count, mut has_other_annotations) = (0, false);
         let is_converted = self.all_sections().all(|(code, section)| {
             let value = value_of(section).unwrap_or_default();
             match [0, 0x53, code] {
-                ANNOTATIONS => frame::entries(value).all(is_converted_annotation),
+                ANNOTATIONS => {
+                    has_other_annotations = !frame::entries(value).all(|it| self.is_converted_annotation(it));
+                    true
+                }
                 PROPERTIES => (frame::elements(value).enumerate()).all(|(place, field)| {
                     field == NULL || is_converted_property(place, field, has_reply_addresses)
                 }),
-                APPLICATION_PROPERTIES => frame::entries(value).all(|(key, value)| {
-                    key.len() <= SHORT_BYTES_MAX && !key.starts_with(b"x-") && is_converted_scalar(value)
-                }),
+                APPLICATION_PROPERTIES => {
+                    has_keys_of(value, STRINGS)
+                        && frame::entries(value).all(|(key, value)| {
+                            key.len() <= SHORT_BYTES_MAX
+                                && !key.starts_with(b"x-")
+                                && is_converted_scalar(value)
+                        })
+                }
                 DATA => {
                     data_count += 1;
                     true
@@ -42,7 +68,23 @@ impl Delivery {
                 other => other < ANNOTATIONS,
             }
         });
-        !is_converted || data_count != 1
+        match (is_converted && data_count == 1, has_other_annotations) {
+            (true, false) => Origin::FitsBasic,
+            // A consumer of 1.0 may have added them.
+            (true, true) if !self.is_first_acquirer() => Origin::Unclear,
+            _ => Origin::Amqp1,
+        }
+    }
+
+    fn is_converted_annotation(&self, (key, value): (&[u8], &[u8])) -> bool {
+        match key {
+            // RabbitMQ adds these to messages of both versions.
+            b"x-opt-rabbitmq-received-time" => true,
+            b"x-opt-deaths" => !self.is_first_acquirer(),
+            _ => {
+                key.starts_with(b"x-") && key.len() <= SHORT_BYTES_MAX && is_converted_value(value, DEPTH_MAX)
+            }
+        }
     }
 
     /// Whether a property or a name is a text that is not UTF-8. The conversion makes those of the ids and names of 0-9-1.
@@ -54,15 +96,6 @@ impl Delivery {
         };
         let mut before_body = self.all_sections().take_while(|(code, _)| *code < DATA[2]);
         before_body.any(|(_, section)| frame::elements(value_of(section).unwrap_or_default()).any(is_invalid))
-    }
-}
-
-fn is_converted_annotation((key, value): (&[u8], &[u8])) -> bool {
-    match key {
-        // The body is encoded sections of 1.0 then, whichever version has carried them.
-        b"x-basic-type" => frame::text(value) != Some(b"amqp-1.0"),
-        _ if OF_BROKER.contains(&key) => true,
-        _ => key.starts_with(b"x-") && key.len() <= SHORT_BYTES_MAX && is_converted_value(value),
     }
 }
 
@@ -83,8 +116,17 @@ fn is_converted_property(place: usize, field: &[u8], has_reply_addresses: bool) 
 }
 
 fn is_queue_address(address: &[u8]) -> bool {
-    let is_encoded = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~%".contains(byte);
-    (address.strip_prefix(b"/queues/")).is_some_and(|name| name.iter().all(is_encoded))
+    let is_unreserved = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~".contains(byte);
+    let is_encoded = |name: &[u8]| {
+        let has_escapes = (name.split(|byte| *byte == b'%').skip(1)).all(|part| {
+            part.get(..2)
+                .is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
+        });
+        has_escapes
+            && name.iter().all(|byte| is_unreserved(byte) || *byte == b'%')
+            && percent_decode(name).count() <= SHORT_BYTES_MAX
+    };
+    address.strip_prefix(b"/queues/").is_some_and(is_encoded)
 }
 
 /// The conversion makes a UUID of such an id.
@@ -97,21 +139,20 @@ fn is_uuid_text(id: &[u8]) -> bool {
     uuid.is_some_and(|uuid| uuid.len() == 36 && uuid.iter().enumerate().all(is_in_place))
 }
 
-/// Also for lists and maps, whose keys are symbols. It does not recurse, because a publisher chooses the depth.
-fn is_converted_value(value: &[u8]) -> bool {
-    const EMPTY_LIST: u8 = 0x45;
-    let mut rest = value;
-    while let Some(code) = rest.first() {
-        let is_nested = rest.len() < value.len();
-        if let Some(head_bytes) = frame::compound_head_bytes(*code) {
-            rest = rest.get(head_bytes..).unwrap_or_default();
-        } else if !frame::take_value(&mut rest).is_some_and(|scalar| {
-            *code == EMPTY_LIST || is_nested && SYMBOLS.contains(code) || is_converted_scalar(scalar)
-        }) {
-            return false;
+/// Also for lists and maps.
+fn is_converted_value(value: &[u8], depth: usize) -> bool {
+    let is_converted = |inner: &[u8]| depth == 0 || is_converted_value(inner, depth - 1);
+    match value[0] {
+        0x45 | 0xc0 | 0xd0 => frame::elements(value).all(is_converted),
+        0xc1 | 0xd1 => {
+            has_keys_of(value, SYMBOLS) && frame::elements(value).skip(1).step_by(2).all(is_converted)
         }
+        _ => is_converted_scalar(value),
     }
-    true
+}
+
+fn has_keys_of(map: &[u8], codes: [u8; 2]) -> bool {
+    frame::elements(map).step_by(2).all(|key| codes.contains(&key[0]))
 }
 
 /// Whether 0-9-1 has this type, and all of the value.
@@ -141,6 +182,7 @@ mod tests {
     use super::super::Link;
     use super::*;
 
+    const FIRST_ACQUIRER: &[u8] = b"\0\x53\x70\xc0\x05\x04\x40\x40\x40\x41";
     const BODY: &[u8] = b"\0\x53\x75\xa0\x02hi";
 
     fn delivery(sections: &[&[u8]]) -> Delivery {
@@ -179,6 +221,10 @@ mod tests {
             (PROPERTIES, &[NULL, NULL, NULL, b"\xa1\x01s"], true),
             (PROPERTIES, &[NULL, NULL, NULL, NULL, b"\xa1\x01q"], true),
             (PROPERTIES, &[b"\x53\x07"], true),
+            (PROPERTIES, &[NULL, NULL, NULL, NULL, b"\xa1\x0a/queues/1%"], true),
+            (APPLICATION_PROPERTIES, &[b"\xa3\x01k", NULL], true),
+            (ANNOTATIONS, &[b"\xa3\x03x-k", b"\xc1\x04\x02\x55\x01\x40"], true),
+            (ANNOTATIONS, &[b"\xa3\x0cx-opt-deaths", NULL], true),
             (
                 PROPERTIES,
                 &[NULL, NULL, NULL, NULL, b"\xa1\x0b/queues/a/b"],
@@ -207,10 +253,13 @@ mod tests {
             ),
             (ANNOTATIONS, &[b"\xa3\x01k", NULL], true),
         ] {
-            let message = delivery(&[&section(descriptor, values), BODY]);
-            assert_eq!(message.is_native(true), is_native, "{values:x?}");
+            let message = delivery(&[FIRST_ACQUIRER, &section(descriptor, values), BODY]);
+            assert_eq!(message.origin(true) == Origin::Amqp1, is_native, "{values:x?}");
             for bytes in 0..message.sections.len() {
-                assert!(delivery(&[&message.sections[..bytes]]).is_native(true));
+                assert_eq!(
+                    delivery(&[&message.sections[..bytes]]).origin(true),
+                    Origin::Amqp1
+                );
             }
         }
         let (value, footer) = (b"\0\x53\x77\xa1\x02hi", b"\0\x53\x78\x40");
@@ -219,9 +268,15 @@ mod tests {
             (&[BODY, footer], b"hi"),
             (&[value], value),
         ] {
-            assert!(delivery(body).is_native(true));
+            assert_eq!(delivery(body).origin(true), Origin::Amqp1);
             assert_eq!(delivery(body).payload(), payload);
         }
+    }
+
+    #[test]
+    fn an_annotation_that_a_consumer_may_have_added_proves_nothing() {
+        let annotations = section(ANNOTATIONS, &[b"\xa3\x03x-k", &[0x98; 17]]);
+        assert_eq!(delivery(&[&annotations, BODY]).origin(true), Origin::Unclear);
     }
 
     #[test]

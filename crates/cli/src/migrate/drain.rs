@@ -23,6 +23,8 @@ use crate::values::{bytes, messages};
 pub(super) const BODY_BYTES_MAX: u64 = 16 << 20;
 /// A queue is given up once so many of its messages are refused.
 const REFUSED_MAX: u64 = 10_000;
+/// A quorum queue is given up once so many of its rounds in a row have broken.
+const BROKEN_ROUNDS_MAX: u32 = 3;
 /// The refused messages of a queue that are named.
 const NAMED_MAX: usize = 100;
 
@@ -32,8 +34,10 @@ pub(super) struct Drain {
     pub(super) before: Option<u64>,
     pub(super) left: Option<u64>,
     pub(super) moved: u64,
-    /// The moved messages that RabbitMQ may have converted.
+    /// The moved messages whose version of AMQP is not known.
     pub(super) unsure_count: u64,
+    /// The moved messages, and the copies on RabbitMQ, that had no attempt left for a second read.
+    pub(super) unreturnable_count: u64,
     /// Of the messages that were ready at the start of this pass, those that are neither stored nor refused.
     goal: Option<u64>,
     /// A sentence for each refused message.
@@ -57,6 +61,8 @@ pub(super) struct Drain {
     pub(super) may_have_lost: bool,
     /// RabbitMQ has failed in a delivery of a quorum queue, and has taken back messages that may have been at the delivery limit.
     pub(super) has_failed_to_deliver: bool,
+    /// The rounds in a row in which the connection broke. Each has used an attempt of its messages.
+    broken_rounds: u32,
     /// When this drain last postponed the queue's expiry here.
     renewed_at: Option<Instant>,
     /// Halved when a batch is refused, to find the message at fault.
@@ -104,6 +110,8 @@ impl Drain {
             left: None,
             moved: 0,
             unsure_count: 0,
+            unreturnable_count: 0,
+            broken_rounds: 0,
             goal: None,
             refused: BTreeSet::new(),
             copies: BTreeMap::new(),
@@ -258,6 +266,10 @@ impl Drain {
         reader.receive(source, &self.queue, self.delays.may_delay).await?;
         if let Some(Counts { ready, .. }) = counted.filter(|_| reader.received.is_empty()) {
             reader.settle(source, &self.queue).await?;
+            if reader.is_short_of_attempts() {
+                // The next step says so.
+                return Ok(true);
+            }
             let text = format!(
                 "RabbitMQ delivers none of its {}; stop its consumers there",
                 messages(ready)
@@ -401,8 +413,11 @@ impl Drain {
                         .await
                     else {
                         self.delays.count_moved(reader.received.range(..count));
-                        let is_unsure = |it: &&Taken| it.fidelity == Fidelity::Unsure;
-                        self.unsure_count += reader.received.range(..count).filter(is_unsure).count() as u64;
+                        for taken in reader.received.range(..count) {
+                            self.unsure_count += u64::from(taken.fidelity == Fidelity::Unsure);
+                            self.unreturnable_count += u64::from(taken.fidelity == Fidelity::Unreturnable);
+                        }
+                        self.broken_rounds = 0;
                         reader.mark_stored(count);
                         room.bytes -= bytes;
                         self.moved += count as u64;
@@ -431,6 +446,7 @@ impl Drain {
     }
 
     fn take_copies(&mut self, reader: &mut Reader) {
+        self.unreturnable_count += std::mem::take(&mut reader.converted_copies);
         for (queue, count) in std::mem::take(&mut reader.copies) {
             *self.copies.entry(queue).or_default() += count;
         }
@@ -446,6 +462,7 @@ impl Drain {
                 true => source.keep(&self.queue.vhost, reader.connections),
                 false if is_broken => {
                     self.in_doubt_since = Some(Instant::now());
+                    self.broken_rounds += u32::from(self.queue.is_quorum() && !reader.has_round_ended());
                     self.may_have_lost |=
                         reader.has_received_at_limit() || self.is_at_limit && !reader.is_between_rounds();
                 }
@@ -457,11 +474,16 @@ impl Drain {
             let is_second_read = error.is::<Closed>() && self.queue.version(source).is_none();
             let mut problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
             if is_broken && problem.kind == ProblemKind::Unreadable {
-                let has_failed_before =
-                    std::mem::replace(&mut self.has_failed_to_deliver, self.queue.is_quorum());
-                if is_second_read && !has_failed_before {
+                self.has_failed_to_deliver = self.queue.is_quorum();
+                if is_second_read && !self.queue.is_quorum() {
                     problem.kind = ProblemKind::Failed;
                 }
+            } else if problem.kind == ProblemKind::Failed && self.broken_rounds >= BROKEN_ROUNDS_MAX {
+                self.has_failed_to_deliver = true;
+                let text = format!(
+                    "{problem}; it keeps failing, and each try counts toward the delivery limit of a message"
+                );
+                problem = Problem::new(ProblemKind::Unreadable, text);
             }
             if self.stream.as_ref().is_some_and(|it| !it.is_current) {
                 self.reader = None;

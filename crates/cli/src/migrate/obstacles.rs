@@ -42,6 +42,10 @@ pub(super) fn of_round(
     }
     let (kind, text) = if !reader.surveys() {
         return None;
+    } else if reader.is_short_of_attempts() {
+        let why =
+            "one has too few attempts left before its delivery limit, and each run like this may use another";
+        (ProblemKind::Unreadable, cannot_read_twice(why))
     } else if reader.has_rivals(queue, counts) {
         let text = format!("it is left to its consumers there; stop them, or {NAME_THE_VERSION}");
         (ProblemKind::Blocked, text)

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use amq_protocol::types::ShortString;
 use anyhow::Result;
 use bytes::Bytes;
+use quorate_amqp_client::v1::Origin;
 
 use super::channel::Counts;
 use super::connections::Connections;
@@ -22,10 +23,12 @@ use super::copy;
 use super::selection::Queue;
 use super::source::Source;
 use super::survey::{Facts, Survey};
-use super::taken::{Form, Tag, Taken, Version};
+use super::taken::{Fidelity, Form, Tag, Taken, Version};
 
 /// The reader stops reading once it has this many bytes of messages, so a round of any size takes little memory.
 pub(super) const BATCH_BYTES: usize = 2 << 20;
+/// The attempts that a message needs for a survey that uses one: that, one for a failure of its second read, and one to be left.
+const SURVEY_RESERVE: u64 = 3;
 /// Takes the copies that their own queue refuses, because it is full.
 const SPARE_QUEUE: &str = "quorate-migrate.unmoved";
 
@@ -37,7 +40,8 @@ pub(super) struct Reader {
     survey: Survey,
     /// Only quorum queues have one.
     delivery_limit: Option<u64>,
-    /// The attempts that a survey uses of a message.
+    counts_all_returns: bool,
+    /// The attempts that a message needs for a survey.
     survey_attempts: u64,
     round: Option<Round>,
     /// In order. They are neither stored nor refused yet.
@@ -52,6 +56,8 @@ pub(super) struct Reader {
     is_refusing: bool,
     /// How many messages were replaced by copies, by the queue that has those.
     pub(super) copies: BTreeMap<String, u64>,
+    /// Those of them that RabbitMQ may have converted.
+    pub(super) converted_copies: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -73,7 +79,12 @@ impl Reader {
             version,
             survey: Survey::default(),
             delivery_limit: queue.delivery_limit(source),
-            survey_attempts: (version.is_none() && source.counts_all_returns()).into(),
+            counts_all_returns: source.counts_all_returns(),
+            survey_attempts: if version.is_none() && source.counts_all_returns() {
+                SURVEY_RESERVE
+            } else {
+                0
+            },
             round: None,
             received: VecDeque::new(),
             stored: Vec::new(),
@@ -82,6 +93,7 @@ impl Reader {
             refusing_rounds: 0,
             is_refusing: false,
             copies: BTreeMap::new(),
+            converted_copies: 0,
         })
     }
 
@@ -167,7 +179,11 @@ impl Reader {
         }) = self.round
         {
             self.receive_round(source, queue, may_delay).await?;
-            if version == Version::Basic || !self.is_between_rounds() || !self.survey.has_plan() {
+            if version == Version::Basic
+                || !self.is_between_rounds()
+                || !self.survey.has_plan()
+                || self.is_short_of_attempts()
+            {
                 break;
             }
             self.settle(source, queue).await?;
@@ -189,7 +205,7 @@ impl Reader {
                 self.end_round(queue).await?;
                 continue;
             };
-            round.is_among_returns = queue.is_quorum() && taken.is_redelivered();
+            round.is_among_returns = queue.is_quorum() && taken.is_of_returns();
             if queue.is_stream() && matches!(&taken.form, Form::Amqp1(it) if it.has_invalid_text()) {
                 taken = self.read_again(taken).await?;
             }
@@ -218,9 +234,14 @@ impl Reader {
             return Some(taken);
         }
         let facts = Facts {
-            is_native: matches!(&taken.form, Form::Amqp1(it) if it.is_native(source.has_reply_addresses())),
-            survives_return: self.survey_attempts == 0 || self.has_attempts(&taken, 1),
-            // Otherwise its second read needs the attempt that is left.
+            origin: match &taken.form {
+                Form::Basic(_) => Origin::FitsBasic,
+                Form::Amqp1(delivery) => delivery.origin(source.has_reply_addresses()),
+            },
+            // RabbitMQ drops a message that is past the limit also at a return that does not count.
+            survives_return: self.has_attempts(&taken, self.counts_all_returns.into()),
+            has_reserve: self.has_attempts(&taken, self.survey_attempts),
+            // Otherwise its second read needs the attempts that are left.
             waits: may_delay
                 && taken.expiration().is_some()
                 && self.has_attempts(&taken, 1 + self.survey_attempts),
@@ -234,6 +255,7 @@ impl Reader {
         let (basic, amqp1) = by_version(&self.survey.returning);
         if let (Some(round), Some(session)) = (&mut self.round, &mut self.connections.session)
             && !amqp1.is_empty()
+            && !self.survey.is_short_of_attempts
             && std::mem::take(&mut round.is_among_returns)
         {
             let count = u16::try_from(round.asked).unwrap_or(u16::MAX);
@@ -313,6 +335,10 @@ impl Reader {
         counts.consumers > cancelled + u64::from(self.holds_over_link())
     }
 
+    pub(super) fn is_short_of_attempts(&self) -> bool {
+        self.survey.is_short_of_attempts
+    }
+
     pub(super) fn keeps_missing(&self) -> bool {
         self.survey.keeps_missing()
     }
@@ -347,7 +373,8 @@ impl Reader {
     }
 
     fn has_attempts(&self, taken: &Taken, count: u64) -> bool {
-        (self.delivery_limit).is_none_or(|limit| limit.saturating_sub(taken.used_attempts()) >= count)
+        (self.delivery_limit)
+            .is_none_or(|limit| taken.used_attempts(self.counts_all_returns).saturating_add(count) <= limit)
     }
 
     /// Stops at the first copy that fails. `spare` takes the copies that a full queue refuses.
@@ -370,6 +397,7 @@ impl Reader {
                 break;
             };
             let original = self.endangered.remove(0);
+            self.converted_copies += u64::from(original.fidelity != Fidelity::Exact);
             *self.copies.entry(to.to_owned()).or_default() += 1;
             self.ack(&[original.tag()], false).await?;
         }

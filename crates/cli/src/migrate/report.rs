@@ -177,9 +177,16 @@ impl Report {
         }
         if let count @ 1.. = drain.unsure_count {
             self.note(format!(
-                "{label}: {} could not be compared over both versions of AMQP, so RabbitMQ may have converted them",
+                "{label}: {} may have been published over either version of AMQP, so RabbitMQ may have converted them",
                 messages(count)
             ));
+        }
+        if let count @ 1.. = drain.unreturnable_count {
+            let text = format!(
+                "{} had no attempt left for a read over the other version of AMQP, so RabbitMQ may have converted them",
+                messages(count)
+            );
+            self.problem(Class::Refused, format!("{label}: {text}"));
         }
         // An auto-delete queue may have ended with its consumer here.
         if drain.moved > 0 && on_quorate.is_none() && !drain.queue.auto_delete {

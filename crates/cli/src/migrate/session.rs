@@ -9,7 +9,9 @@ use anyhow::{Context as _, Result, bail};
 use quorate_amqp_client::REPLY_WITHIN;
 use quorate_amqp_client::v1::types::definitions::Role;
 use quorate_amqp_client::v1::types::messaging::{Accepted, DeliveryState, Modified};
-use quorate_amqp_client::v1::{Connection, Delivery, Event, Link, Refusal, queue_address, start_at_offset};
+use quorate_amqp_client::v1::{
+    Connection, Delivery, Event, Link, NOT_AMQP, Refusal, queue_address, start_at_offset,
+};
 use tokio::time::{Instant, timeout};
 
 /// A session that no queue uses sends no heartbeats, so RabbitMQ would close it.
@@ -134,7 +136,9 @@ impl Session {
     }
 }
 
-/// Whether RabbitMQ's session has crashed, as it does when it cannot convert a message of 0-9-1.
+/// Whether RabbitMQ's session has crashed, as it does when it cannot convert a message of 0-9-1. Its report may quote bytes of that
+/// message that are not UTF-8, and then cannot be decoded.
 pub(super) fn has_crashed(error: &anyhow::Error) -> bool {
     (error.downcast_ref::<Refusal>()).is_some_and(|it| it.text.starts_with("Session error"))
+        || error.to_string() == NOT_AMQP
 }

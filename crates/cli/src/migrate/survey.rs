@@ -8,6 +8,8 @@
 
 use std::collections::{HashSet, VecDeque};
 
+use quorate_amqp_client::v1::Origin;
+
 use super::taken::{Fidelity, Tag, Taken, Version};
 
 /// The plans in a row that may fail. Each new one uses an attempt of the messages that the last has left.
@@ -26,6 +28,8 @@ pub(super) struct Survey {
     is_parking: bool,
     /// The plans in a row whose second read has met other messages.
     misses: u8,
+    /// A message that needs a second read lacks the attempts for it. Those behind it are likely to lack them too.
+    pub(super) is_short_of_attempts: bool,
     /// The deliveries of this round that are to be returned.
     pub(super) returning: Vec<Tag>,
 }
@@ -33,9 +37,10 @@ pub(super) struct Survey {
 /// What the reader knows of a message.
 #[derive(Clone, Copy)]
 pub(super) struct Facts {
-    /// It was certainly published over 1.0.
-    pub(super) is_native: bool,
+    pub(super) origin: Origin,
     pub(super) survives_return: bool,
+    /// It has an attempt left even if its second read fails.
+    pub(super) has_reserve: bool,
     /// It stays on RabbitMQ until its TTL has passed.
     pub(super) waits: bool,
 }
@@ -63,19 +68,26 @@ impl Survey {
     fn sort_first(&mut self, taken: &Taken, facts: Facts) -> Option<Fidelity> {
         let is_next = self.returning.is_empty();
         self.is_parking |= is_next && facts.waits;
-        if facts.is_native && (is_next || !facts.survives_return) {
-            return Some(Fidelity::Exact);
+        let is_native = facts.origin != Origin::FitsBasic;
+        if is_native && (is_next || !facts.survives_return) {
+            return Some(if facts.origin == Origin::Amqp1 {
+                Fidelity::Exact
+            } else {
+                Fidelity::Unsure
+            });
         } else if self.is_parking {
             return Some(Fidelity::Parked);
-        } else if !facts.survives_return {
-            return Some(Fidelity::Unsure);
+        }
+        self.is_short_of_attempts |= !facts.has_reserve;
+        if !facts.survives_return {
+            return Some(Fidelity::Unreturnable);
         }
         if is_next {
             self.plan.clear();
             self.basic.clear();
             self.native.clear();
         }
-        let (version, digests) = match facts.is_native {
+        let (version, digests) = match is_native {
             true => (Version::Amqp1, &mut self.native),
             false => (Version::Basic, &mut self.basic),
         };
@@ -98,7 +110,7 @@ impl Survey {
                 Fidelity::Exact
             });
         } else if !facts.survives_return {
-            return Some(Fidelity::Unsure);
+            return Some(Fidelity::Unreturnable);
         }
         self.misses = self.misses.saturating_add(is_next.into());
         self.plan.clear();
@@ -113,7 +125,7 @@ impl Survey {
 
     /// Whether a new survey could take its place.
     pub(super) fn is_idle(&self) -> bool {
-        !self.has_plan() && self.misses == 0
+        !self.has_plan() && self.misses == 0 && !self.is_short_of_attempts
     }
 
     pub(super) fn keeps_missing(&self) -> bool {
@@ -138,7 +150,12 @@ mod tests {
                 ..Delivery::default()
             };
             let facts = Facts {
-                is_native: letter.is_uppercase() && version == Version::Amqp1,
+                origin: if letter.is_uppercase() && version == Version::Amqp1 {
+                    Origin::Amqp1
+                } else {
+                    Origin::FitsBasic
+                },
+                has_reserve: letter != 'z',
                 survives_return: letter != 'z',
                 waits: letter == 'w',
             };
@@ -176,7 +193,7 @@ mod tests {
     fn a_second_read_keeps_only_what_the_first_has_seen() {
         let mut survey = Survey::default();
         round(&mut survey, "abcd");
-        let kept = [('b', Fidelity::Exact), ('z', Fidelity::Unsure)];
+        let kept = [('b', Fidelity::Exact), ('z', Fidelity::Unreturnable)];
         assert_eq!(round(&mut survey, "bEz").1, kept);
         assert!(survey.returning.len() == 1 && !survey.has_plan());
     }
@@ -197,7 +214,8 @@ mod tests {
     #[test]
     fn a_message_at_the_limit_and_a_waiting_one_are_read_once() {
         let mut survey = Survey::default();
-        assert_eq!(round(&mut survey, "z").1, [('z', Fidelity::Unsure)]);
+        assert_eq!(round(&mut survey, "z").1, [('z', Fidelity::Unreturnable)]);
+        assert!(survey.is_short_of_attempts);
         let kept = [('w', Fidelity::Parked), ('a', Fidelity::Parked)];
         assert_eq!(round(&mut survey, "wa").1, kept);
     }

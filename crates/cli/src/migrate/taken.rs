@@ -45,8 +45,10 @@ pub(super) enum Form {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fidelity {
     Exact,
-    /// RabbitMQ may have converted it, and it cannot be read over the other version.
+    /// RabbitMQ may have converted it, and a read over the other version would not tell.
     Unsure,
+    /// RabbitMQ may have converted it, and would drop it at its return.
+    Unreturnable,
     /// RabbitMQ may have converted it, so it is not moved in this round.
     Parked,
 }
@@ -118,12 +120,20 @@ impl Taken {
         }
     }
 
-    /// Of a quorum queue's message: the returns that count toward the delivery limit.
-    pub(super) fn used_attempts(&self) -> u64 {
+    /// Of a quorum queue's message: whether it was in the queue's list of returned messages. One that was delayed enters that when it is due.
+    pub(super) fn is_of_returns(&self) -> bool {
+        self.is_redelivered()
+            || matches!(&self.form, Form::Amqp1(it) if it.number_annotation("x-opt-delivery-time").is_some())
+    }
+
+    /// Of a quorum queue's message: the returns that count toward the delivery limit. Unless `counts_all_returns`, a dead letter keeps
+    /// those of its last queue.
+    pub(super) fn used_attempts(&self, counts_all_returns: bool) -> u64 {
         let count = match &self.form {
-            _ if !self.is_redelivered() => None,
+            _ if counts_all_returns && !self.is_redelivered() => None,
             Form::Basic(delivery) => delivery.delivery_count(),
-            Form::Amqp1(delivery) => delivery.number_annotation("x-delivery-count"),
+            Form::Amqp1(delivery) if counts_all_returns => delivery.number_annotation("x-delivery-count"),
+            Form::Amqp1(delivery) => delivery.delivery_count(),
         };
         count.unwrap_or(0)
     }
