@@ -73,9 +73,10 @@ def test_a_message_keeps_its_order_properties_and_route(brokers: Brokers) -> Non
     assert counts == [("classic", 100, 0, 100), ("quorum", 100, 0, 100)]
     with brokers.here() as channel:
         for queue in ("quorum", "classic"):
-            assert [
-                (it.exchange, it.routing_key, its, body) for it, its, body in take_all(channel, queue)
-            ] == [
+            received = take_all(channel, queue)
+            # Each delivery of a message with a dedup id has it.
+            assert all((its.headers or {}).pop("x-dedup-origin") for _, its, _ in received)
+            assert [(it.exchange, it.routing_key, its, body) for it, its, body in received] == [
                 ("amq.topic", f"order.{number}", properties(number), b"%d" % number) for number in range(100)
             ]
         assert ready(channel, "other") == 0

@@ -472,7 +472,10 @@ impl Drain {
         outcome.map_err(|error| {
             // Such a read meets a message of 1.0 only if the queue's head has changed, which the next survey sees.
             let is_second_read = error.is::<Closed>() && self.queue.version(source).is_none();
-            let mut problem = error.downcast().unwrap_or_else(|error| Problem::there(&error));
+            // A stream has no delivery limit, and RabbitMQ 3 fails in the same way at a compressed batch.
+            let unreadable = Problem::unreadable(&error).filter(|_| self.stream.is_none());
+            let mut problem = (error.downcast())
+                .unwrap_or_else(|error| unreadable.unwrap_or_else(|| Problem::there(&error)));
             if is_broken && problem.kind == ProblemKind::Unreadable {
                 self.has_failed_to_deliver = self.queue.is_quorum();
                 if is_second_read && !self.queue.is_quorum() {
@@ -617,13 +620,21 @@ impl Problem {
         Self::new(ProblemKind::Blocked, text)
     }
 
-    /// `version` is that of the read, and `example` a message of the `other` version that RabbitMQ cannot convert.
-    fn unreadable(version: &str, other: &str, example: &str) -> Self {
+    /// Some if RabbitMQ has failed to convert a message for the version of a read.
+    fn unreadable(error: &anyhow::Error) -> Option<Self> {
+        let (version, other, example) = match error.downcast_ref() {
+            // Its other internal errors, such as those of an outage, have an explanation.
+            Some(Closed { code: 541, text }) if text == "INTERNAL_ERROR" => {
+                ("0-9-1", "1.0", "a UUID among its properties")
+            }
+            _ if session::has_crashed(error) => ("1.0", "0-9-1", "a decimal header"),
+            _ => return None,
+        };
         let text = format!(
             "RabbitMQ fails to deliver a message over AMQP {version}, as it does for one of {other} with {example}, and each try counts \
              toward its delivery limit; if all its messages are of {other}, name it with --queue, and add --published-over {other}"
         );
-        Self::new(ProblemKind::Unreadable, text)
+        Some(Self::new(ProblemKind::Unreadable, text))
     }
 
     /// A failure of this cluster.
@@ -638,7 +649,7 @@ impl Problem {
     }
 
     /// A failure of RabbitMQ.
-    pub(super) fn there(error: &anyhow::Error) -> Self {
+    fn there(error: &anyhow::Error) -> Self {
         let kind = match error.downcast_ref() {
             // A queue whose node is down has another text.
             Some(Closed { code: 404, text }) if text.contains("no queue '") => ProblemKind::Deleted,
@@ -646,13 +657,6 @@ impl Problem {
                 code: 403 | 405 | 530,
                 ..
             }) => ProblemKind::Refused,
-            // Its other internal errors, such as those of an outage, have an explanation.
-            Some(Closed { code: 541, text }) if text == "INTERNAL_ERROR" => {
-                return Self::unreadable("0-9-1", "1.0", "a UUID among its properties");
-            }
-            _ if session::has_crashed(error) => {
-                return Self::unreadable("1.0", "0-9-1", "a decimal header");
-            }
             _ if error.downcast_ref().is_some_and(is_lasting) => ProblemKind::Refused,
             _ => ProblemKind::Failed,
         };
