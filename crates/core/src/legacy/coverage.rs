@@ -34,6 +34,10 @@ const COVERED_ELSEWHERE: &[(OldRule, &str)] = &[
         OldRule::DelayHidesUnroutable,
         "a_delay_does_not_hide_that_a_mandatory_message_has_no_route",
     ),
+    (
+        OldRule::NoDeferrals,
+        "a_token_from_before_version_7_claims_nothing",
+    ),
 ];
 
 /// The logs of each released version, from version 1 on.

@@ -224,6 +224,24 @@ fn a_token_counts_only_for_the_return_that_has_it() {
 }
 
 #[test]
+fn a_token_from_before_version_7_claims_nothing() {
+    let mut log = Log::at(MachineVersion(6));
+    log.declare("jobs", quorum());
+    log.publish("jobs", &[0]);
+    let held = [log.get("jobs").unwrap()];
+    log.settle(&held, &annotate(&[(DEFERRAL_TOKEN, "a")]));
+    let failure = Verdict::Nack {
+        delay: Some(Millis(60_000)),
+        reason: String::new(),
+    };
+    log.settle(&held, &failure);
+    log.run(Command::Upgrade {
+        to: MachineVersion::V7,
+    });
+    assert_eq!(log.claimed("a"), None);
+}
+
+#[test]
 fn a_claim_passes_no_pause() {
     let mut log = with_jobs(quorum(), &[0]);
     log.defer("a");
