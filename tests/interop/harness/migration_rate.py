@@ -39,7 +39,8 @@ def seconds(cluster: Cluster, tool: str, queue_type: str, queue: str) -> float:
         began = time.monotonic()
         if tool == "migrate":
             source_url = f"--from={HOST}:{management_port(PORT)}"
-            run = background.submit(cluster.cli, "migrate", source_url, f"--queue={queue}")
+            options = [source_url, f"--queue={queue}", "--published-over=0-9-1"]
+            run = background.submit(cluster.cli, "migrate", *options)
         else:
             ends = {"src-uri": "amqp://", "src-queue": queue, "dest-uri": leader.url, "dest-queue": queue}
             api.put(f"parameters/shovel/%2F/{queue}", value={**ends, "dest-predeclared": True})

@@ -253,13 +253,14 @@ def test_a_stream_keeps_an_id_that_is_not_text(brokers: Brokers) -> None:
 
 
 def test_a_large_backlog_of_amqp_1_is_read_once(brokers: Brokers) -> None:
-    brokers.fill("jobs", [], QUORUM | limit_of(0))
+    # A second read would stop such a queue.
+    brokers.fill("jobs", [], QUORUM | limit_of(2))
     with client(brokers, PORT) as there:
         sender = there.sender("/queues/jobs")
         for body in numbered(range(2999)):
             sender.send(native(body))
         sender.publish(native(b"02999"))
-    brokers.migrate("--published-over=1.0")
+    brokers.migrate()
     assert brokers.bodies_here("jobs") == numbered(range(3000))
 
 
