@@ -248,6 +248,30 @@ async fn a_claim_may_follow_its_attach_and_ends_when_its_message_is_deferred_aga
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_claim_that_has_used_the_last_credit_takes_no_later_deferral() -> Result<()> {
+    let (cluster, client) = with_quorum_queue().await?;
+    client
+        .publish_all(QUEUE, ["first", "second", "next"].map(Message::new))
+        .await?;
+    let at = Value::Timestamp(in_an_hour()?.into());
+    let deferral = modified(
+        false,
+        [("x-opt-deferral-token", "a".into()), ("x-opt-delivery-time", at)],
+    );
+    let (mut deferring, other) = receiver(&cluster).await?;
+    handle(&mut deferring, other, deferral.clone()).await?;
+    wait_for(&cluster, &client, |counts| counts.delayed == 1).await?;
+
+    let (mut connection, link) = receiver(&cluster).await?;
+    connection.claim(link, 1, "a");
+    next_delivery(&mut connection).await?;
+    assert_eq!(handle(&mut deferring, other, deferral).await?, "second");
+    wait_for(&cluster, &client, |counts| counts.delayed == 1).await?;
+    assert_eq!(handle(&mut connection, link, Accepted {}.into()).await?, "next");
+    Ok(())
+}
+
 /// Spring sends that priority with every message.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_priority_0_needs_no_upgrade() -> Result<()> {

@@ -44,6 +44,12 @@ impl StateMachine {
         Ok(Reply::Leased(Vec::new()))
     }
 
+    /// Whether a claim of this token would find a message.
+    #[must_use]
+    pub fn has_deferred(&self, queue: &QueueName, token: &[u8]) -> bool {
+        (self.names.get(queue)).is_some_and(|id| !self.deferred_under(*id, token).is_empty())
+    }
+
     /// The positions of the first messages with this token.
     pub(crate) fn deferred_under(&self, queue: QueueId, token: &[u8]) -> Vec<u64> {
         let (deferred, digest) = (&self.existing_queue(queue).order.deferred, xxh3_128(token));

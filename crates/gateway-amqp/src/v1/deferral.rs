@@ -20,7 +20,7 @@ use crate::error::{Fault, Result};
 
 /// The capability of a link, and the property of its flows.
 pub(super) const DEFERRAL_TOKENS: &str = "rabbitmq:deferral-tokens";
-/// The open claims of a link, besides the first. That may have been served, and ends only when a fetch finds nothing.
+/// The open claims of a link, besides the first, which may be ending.
 const CLAIMS_MAX: usize = 256;
 
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub(super) struct Claims {
     /// Encoded, in the order in which they were claimed.
     tokens: VecDeque<Bytes>,
     is_fetching: bool,
-    /// The first token ends if the running fetch finds nothing.
+    /// The first token ends if the running fetch leaves it no message.
     is_first_searched: bool,
 }
 
@@ -102,15 +102,17 @@ impl Connection {
         consumer.claims.is_first_searched = true;
         let fetch = async move |handle: Arc<Handle>| {
             let Some(leased) = handle.get_deferred(&queue, &token, lease).await? else {
-                return Ok::<_, Fault>(None);
+                return Ok::<_, Fault>((None, false));
             };
-            Ok(Some((handle.content(&leased).await?, leased)))
+            // The link may get no more credit for long, and a claim that stayed open would take a later deferral.
+            let has_more = handle.may_have_deferred(&queue, &token).await;
+            Ok((Some((handle.content(&leased).await?, leased)), has_more))
         };
         self.wait_for(id, fetch, move |connection, fetched| {
-            let fetched = fetched?;
+            let (fetched, has_more) = fetched?;
             if let Some(Consumer { claims, .. }) = connection.consumer(id) {
                 claims.is_fetching = false;
-                if fetched.is_none() && claims.is_first_searched {
+                if !has_more && claims.is_first_searched {
                     claims.tokens.pop_front();
                 }
             }

@@ -257,6 +257,10 @@ queries! {
     query_summary WholeSummary(replica, scope: Scope) -> ShardSummary {
         replica.summarize(&scope).await?
     }
+
+    query_has_deferred HasDeferred(replica, queue: QueueName, token: Bytes) -> bool {
+        replica.member().read_state(|state| state.has_deferred(&queue, &token)).await?
+    }
 }
 
 impl Requester {

@@ -197,6 +197,19 @@ impl Connection {
             .await
     }
 
+    /// Whether [`get_deferred`](Self::get_deferred) would find another message, after it has found one. True if that is unknown.
+    pub async fn may_have_deferred(&self, queue: &QueueName, token: &Bytes) -> bool {
+        for shard in self.requester.groups().groups_of(queue).await.iter() {
+            let found = self
+                .requester
+                .query_has_deferred(*shard, queue.clone(), token.clone());
+            if !matches!(found.await, Ok(false)) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Whether a consumer is the single active one of its queue. None if the queue is placed, because its shard decides that.
     #[must_use]
     pub fn is_active(&self, queue: &QueueName, consumer: ConsumerId) -> Option<bool> {
