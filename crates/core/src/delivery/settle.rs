@@ -20,7 +20,7 @@ use crate::queue::{Queue, Record, State, check_lease, check_span, invalid};
 /// Stands for the middle of a shortened reason.
 const ELLIPSIS: &str = " … ";
 /// It is added to the reason of the verdict that follows the annotations.
-const NO_ROOM_NOTE: &str = "long annotations were left out, because of an alarm or a byte quota";
+const NO_ROOM_NOTE: &str = "long annotations were left out, because of their limit, an alarm or a byte quota";
 
 /// The messages that have lost annotations in one command, by queue and position.
 pub(crate) type Shortened = BTreeSet<(QueueId, u64)>;

@@ -236,6 +236,8 @@ old_rules! {
         OldQuorumDefaults,
         /// Annotations count toward no limit on bytes.
         AnnotationsUncounted,
+        /// Annotations that exceed the limit of a message together with its earlier ones erase all of those, without a note.
+        EarlierAnnotationsErased,
         /// A dead-letter exchange does not route by annotations.
         AnnotationsRouteNothing,
         /// A declare cannot choose the first offset of a stream.

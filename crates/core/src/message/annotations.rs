@@ -62,8 +62,8 @@ pub fn keep_shortest(annotations: &mut Annotations, count_max: usize, bytes_max:
 }
 
 impl StateMachine {
-    /// Merges validated annotations into those of a message. If the result would exceed a limit, only the new ones stay.
-    /// Returns whether some were left out for lack of room.
+    /// Merges validated annotations into those of a message. At the limit for one message, the longest earlier ones give way.
+    /// Returns whether some were left out.
     pub(crate) fn annotate(&mut self, queue: QueueId, position: u64, new: &Annotations) -> bool {
         if new.is_empty() {
             return false;
@@ -71,10 +71,14 @@ impl StateMachine {
         let mut merged =
             (self.record(queue, position).annotations()).map_or_default(|old| Annotations::clone(old));
         let (before, count_max) = (annotation_bytes(&merged), merged.len().max(ANNOTATIONS_MIN));
-        merged.extend(new.clone());
-        if check_annotations(&merged).is_err() {
-            merged.clone_from(new);
+        merged.retain(|key, _| !new.contains_key(key));
+        let free_bytes = ANNOTATIONS_BYTES_MAX - annotation_bytes(new);
+        let mut displaced = keep_shortest(&mut merged, ANNOTATIONS_MAX - new.len(), free_bytes);
+        if !displaced.is_empty() && self.rules.has(OldRule::EarlierAnnotationsErased) {
+            merged.clear();
+            displaced.clear();
         }
+        merged.extend(new.clone());
         let bytes_min = if self.is_far_past_quota(queue) {
             0
         } else {
@@ -95,7 +99,7 @@ impl StateMachine {
             // The leader reads them again, with these annotations.
             self.existing_queue_mut(queue).fields.remove(position);
         }
-        !has_room
+        !has_room || !displaced.is_empty()
     }
 
     /// Also counts their bytes again. The change must leave the deferral token of a delayed message as it is.

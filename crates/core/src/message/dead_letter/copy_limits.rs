@@ -95,21 +95,24 @@ impl StateMachine {
 
     /// Whether the owners of a queue stay within those limits with so many more bytes.
     pub(crate) fn is_within_copy_limits(&self, queue: QueueId, bytes: u64) -> bool {
-        let (Some(usage), head) = (&self.usage.bytes, &self.existing_queue(queue).head) else {
-            return true;
-        };
-        QuotaOwner::of_queue(&head.name, &head.settings).all(|owner| {
-            (self.copy_limit(&owner)).is_none_or(|limit| usage.of(&owner).cast_unsigned() + bytes <= limit)
-        })
+        self.bytes_of_owners(queue)
+            .all(|(owner, held)| self.copy_limit(&owner).is_none_or(|limit| held + bytes <= limit))
     }
 
     /// Whether an owner of this queue holds twice the bytes of its quota.
     pub(crate) fn is_far_past_quota(&self, queue: QueueId) -> bool {
-        let (Some(usage), head) = (&self.usage.bytes, &self.existing_queue(queue).head) else {
-            return false;
-        };
-        QuotaOwner::of_queue(&head.name, &head.settings).any(|owner| {
-            (self.byte_limit(&owner)).is_some_and(|limit| usage.of(&owner).cast_unsigned() / 2 > limit)
+        self.bytes_of_owners(queue)
+            .any(|(owner, held)| self.byte_limit(&owner).is_some_and(|limit| held / 2 > limit))
+    }
+
+    /// Empty while no limit needs the bytes to be counted.
+    fn bytes_of_owners(&self, queue: QueueId) -> impl Iterator<Item = (QuotaOwner, u64)> {
+        let head = &self.existing_queue(queue).head;
+        self.usage.bytes.iter().flat_map(|usage| {
+            QuotaOwner::of_queue(&head.name, &head.settings).map(|owner| {
+                let held = usage.of(&owner).cast_unsigned();
+                (owner, held)
+            })
         })
     }
 

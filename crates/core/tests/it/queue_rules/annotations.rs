@@ -28,7 +28,7 @@ fn with_bytes(key: &str, bytes: usize) -> Annotations {
 }
 
 #[test]
-fn a_verdict_above_a_limit_is_refused_and_a_merge_above_it_keeps_only_the_new_ones() {
+fn a_verdict_above_a_limit_is_refused() {
     for (full, excessive) in [
         (
             with_keys("a", ANNOTATIONS_MAX),
@@ -60,8 +60,31 @@ fn a_verdict_above_a_limit_is_refused_and_a_merge_above_it_keeps_only_the_new_on
         let (rejection, kept) = annotate(&excessive);
         assert_matches!(rejection, Some(Rejection::InvalidArgument { .. }));
         assert_eq!(kept, full);
-        let one_more = annotations(&[("c", "1")]);
-        assert_eq!(annotate(&one_more), (None, one_more.clone()));
+    }
+}
+
+#[test]
+fn a_merge_above_the_limit_keeps_the_short_earlier_ones_and_says_so_from_version_7_on() {
+    let old = (MachineVersion(6), &["second"][..], false);
+    for (version, kept, is_noted) in [old, (MachineVersion::V7, &["count", "second"], true)] {
+        let mut log = Log::at(version);
+        log.declare("jobs", patch!());
+        log.publish("jobs", &[0]);
+        let token = log.get("jobs").unwrap().token;
+        let failure = Verdict::Nack {
+            delay: None,
+            reason: "failed".to_owned(),
+        };
+        let added = [("count", 10), ("first", 10_000), ("second", 10_000)];
+        let verdicts = added.map(|(key, bytes)| Verdict::Annotate(with_bytes(key, bytes)));
+        let verdicts = verdicts.into_iter().chain([failure]);
+        let settlements = Vec::from_iter(verdicts.map(|verdict| Settlement { token, verdict }));
+        log.run(Command::Settle { settlements });
+
+        let again = log.get("jobs").unwrap();
+        assert_eq!(again.last_error.contains("left out"), is_noted);
+        let annotations = log.broker.lease_details(again.token).unwrap().annotations;
+        assert_eq!(Vec::from_iter(annotations.keys()), kept);
     }
 }
 

@@ -13,7 +13,7 @@ use quorate_core::limits::{DISTINCT_FIELDS_MAX, ROUTE_WAIT, ROUTE_WAITERS_MAX};
 use quorate_core::quota::{Quota, QuotaOwner};
 
 use crate::log::{
-    Log, SESSION, attach, binding, declare_exchange, exchange, message, patch, queue, subscribe,
+    Log, SESSION, annotations, attach, binding, declare_exchange, exchange, message, patch, queue, subscribe,
 };
 
 const DELAY_QUEUE: &str = "amq.delayed.later";
@@ -147,6 +147,23 @@ fn delayed(key: &str, ms: u64) -> NewMessage {
         delay: Millis(ms),
         ..message(key, 0)
     }
+}
+
+#[test]
+fn a_batch_of_unread_letters_has_room_for_their_annotations_as_text() {
+    let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Headers, &to_out());
+    stored.log.run(by_header("a", "kind", "paid"));
+    stored.publish(&[""; 100], &[("kind", "paid")]);
+    let leases = Vec::from_iter(std::iter::from_fn(|| stored.log.get("work")));
+    let trace = annotations(&[("x-trace", &"x".repeat(16_000))]);
+    stored.log.settle(&leases, &Verdict::Annotate(trace));
+    let reason = String::new();
+    stored.log.settle(&leases, &Verdict::DeadLetter { reason });
+
+    let (_, first) = stored.log.broker.unread_letters(None).unwrap();
+    assert_eq!(first.len(), 9);
+    assert_eq!(stored.read(), 100);
+    assert_eq!(stored.ids_in("a").len(), 100);
 }
 
 #[test]

@@ -152,14 +152,20 @@ impl Message {
         self.suspect = None;
     }
 
-    /// Random logs have few keys, so only the limit on bytes applies.
-    fn annotate(&mut self, new: &Annotations) {
+    /// Random logs have few keys, so only the limit on bytes applies. Returns whether earlier ones gave way.
+    fn annotate(&mut self, new: &Annotations) -> bool {
         self.is_deferred |= new.contains_key("x-opt-deferral-token");
         self.annotations.extend(new.clone());
-        if self.annotation_bytes() > ANNOTATIONS_BYTES {
-            self.annotations.clone_from(new);
+        let is_full = self.annotation_bytes() > ANNOTATIONS_BYTES;
+        while self.annotation_bytes() > ANNOTATIONS_BYTES {
+            let earlier = (self.annotations.iter()).filter(|(key, _)| !new.contains_key(*key));
+            let longest =
+                earlier.max_by_key(|(key, value)| (*key != "x-opt-deferral-token", key.len() + value.len()));
+            let longest = longest.unwrap().0.clone();
+            self.annotations.remove(&longest);
         }
         self.kept = Kept::Nothing;
+        is_full
     }
 
     fn annotation_bytes(&self) -> usize {
@@ -563,8 +569,12 @@ impl Model {
                 if settlements.is_empty() {
                     return Err(invalid());
                 }
+                let mut shortened = Vec::new();
                 Ok(Reply::Settled(
-                    settlements.iter().map(|s| self.settle(s)).collect(),
+                    settlements
+                        .iter()
+                        .map(|s| self.settle(s, &mut shortened))
+                        .collect(),
                 ))
             }
             Command::AttachSession {
@@ -1239,12 +1249,17 @@ impl Model {
             .outcome = outcome;
     }
 
-    fn settle(&mut self, settlement: &Settlement) -> Result<Settled, Rejection> {
+    fn settle(&mut self, settlement: &Settlement, shortened: &mut Vec<Token>) -> Result<Settled, Rejection> {
         self.end_timeout(settlement.token, &settlement.verdict);
         let i = self.current(settlement.token).ok_or(Rejection::StaleLease)?;
         let queue = self.messages[i].queue;
         let mut leased_until = None;
-        match &settlement.verdict {
+        let mut verdict = settlement.verdict.clone();
+        if shortened.contains(&settlement.token) {
+            verdict = verdict
+                .noting("long annotations were left out, because of their limit, an alarm or a byte quota");
+        }
+        match &verdict {
             Verdict::Ack => self.drop_message(i, RemovalReason::Acked),
             Verdict::Nack { delay, reason } => self.fail(i, reason, *delay),
             Verdict::Release => self.put_back(i, 0),
@@ -1253,7 +1268,9 @@ impl Model {
                 self.messages[i].failed(reason);
                 self.dead_letter(i, DeadReason::Rejected, &[]);
             }
-            Verdict::Annotate(new) => self.messages[i].annotate(new),
+            Verdict::Annotate(new) => {
+                shortened.extend(self.messages[i].annotate(new).then_some(settlement.token))
+            }
             Verdict::Extend { lease } => {
                 let q = self.by_id(queue);
                 let end = self.now + lease.unwrap_or(self.queues[q].settings.lease).0;

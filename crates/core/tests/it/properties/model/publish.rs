@@ -76,16 +76,17 @@ impl Model {
         }
         self.take_note(windows);
         let mut settled: Vec<Option<Settled>> = vec![None; settlements.len()];
+        let mut shortened = Vec::new();
         for (n, settlement) in settlements.iter().enumerate() {
             if matches!(settlement.verdict, Verdict::Ack | Verdict::Annotate(_)) {
-                settled[n] = Some(self.settle(settlement)?);
+                settled[n] = Some(self.settle(settlement, &mut shortened)?);
             }
         }
         self.promised = plans.iter().flat_map(|plan| plan.needs.clone()).collect();
         let published = plans.into_iter().map(|plan| self.carry_out(plan)).collect();
         for (n, settlement) in settlements.iter().enumerate() {
             if settled[n].is_none() {
-                settled[n] = Some(self.settle(settlement)?);
+                settled[n] = Some(self.settle(settlement, &mut shortened)?);
             }
         }
         let settled = settled.into_iter().map(Option::unwrap).collect();
