@@ -235,6 +235,20 @@ def test_a_dead_letter_of_0_9_1_has_x_opt_deaths_in_1_0(
     assert "x-death" not in annotations
 
 
+def test_x_opt_deaths_goes_on_from_the_deaths_that_a_message_brings(
+    client: Client, manage: ManagementLinks, channel: BlockingChannel
+) -> None:
+    queue, dead = manage.queue_with_dead_letters()
+    brought: Any = [
+        {"queue": name, "reason": "rejected", "count": 2, "exchange": "", "routing-keys": ["k"]}
+        for name in ("earlier", name_of(queue))
+    ]
+    channel.basic_publish("", name_of(queue), b"", pika.BasicProperties(headers={"x-death": brought}))
+    client.receiver(queue).receive().settle(Delivery.REJECTED)
+    deaths = client.receiver(dead).receive().message.annotations["x-opt-deaths"].elements
+    assert [(death["queue"], death["count"]) for death in deaths] == [(name_of(queue), 3), ("earlier", 2)]
+
+
 def typed(entries: dict[str, Any]) -> dict[str, tuple[type, object]]:
     """Proton's integers of different types compare as equal."""
     return {key: (type(value), value) for key, value in entries.items()}

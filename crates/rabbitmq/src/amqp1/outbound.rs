@@ -1,10 +1,9 @@
 //! The sections of a delivery. The broker writes the header and adds annotations. The bare message is as it was published, or is converted
 //! from the properties of 0-9-1.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use amq_protocol::types::AMQPValue;
+use amq_protocol::types::{AMQPValue, FieldArray};
 use bytes::{BufMut as _, Bytes};
 use quorate_node::broker::StreamMessage;
 use quorate_node::content::Content;
@@ -19,11 +18,10 @@ use super::value::{
     MAP32, binary, from_field, parse_uuid, put, put_elements, string_or_binary, symbol, text, timestamp,
 };
 use super::{BASIC_TYPE, CC, DEATHS, ENCODED_BODY, Item, Section, Sections, address, header, property};
-use crate::exchanges::shown;
 use crate::message::deaths::{self, Published};
 use crate::message::{self, DELAY, PERSISTENT, Property, PropertyList};
 use crate::streams::OFFSET;
-use crate::table::{as_integer, field};
+use crate::table::{as_integer, as_str, field};
 
 const ARRAY32: u8 = 0xf0;
 const BINARY32: u8 = 0xb0;
@@ -227,15 +225,12 @@ impl Delivery<'_> {
     ) -> Vec<u8> {
         let history = deaths::history(self.dead_letter, self.details);
         let is_dead_letter = !history.deaths.is_empty();
-        let expiration = list
-            .get(Property::Expiration)
-            .and_then(|text| str::from_utf8(text).ok()?.parse().ok());
-        let ttl = expiration.map(|millis: u64| Value::Uint(u32::try_from(millis).unwrap_or(u32::MAX)));
+        let ttl = list.get(Property::Expiration).and_then(ttl);
         let header = vec![
             Value::Bool(list.get(Property::DeliveryMode) == Some(&[PERSISTENT])),
             list.get(Property::Priority)
                 .map_or(Value::Null, |priority| Value::Ubyte(priority[0])),
-            ttl.clone().filter(|_| !is_dead_letter).unwrap_or_default(),
+            ttl.filter(|_| !is_dead_letter).unwrap_or_default(),
             Value::Bool(!self.is_redelivered && !is_dead_letter),
             Value::Uint(self.failures),
         ];
@@ -259,8 +254,7 @@ impl Delivery<'_> {
             added.insert(OFFSET, &Value::Long(offset.cast_signed()));
         }
         if is_dead_letter {
-            let has_died_before = content.headers.contains_key("x-first-death-queue");
-            self.describe_deaths(&mut added, &history, &published, (ttl, has_died_before));
+            self.describe_deaths(&mut added, list, &history, &published);
         }
         head.extend_from_slice(&Section::Annotations.descriptor());
         head.push(MAP32);
@@ -277,78 +271,31 @@ impl Delivery<'_> {
         head
     }
 
-    /// `has_died_before`: it was a dead letter when it was published, and keeps the annotations of its first death.
     fn describe_deaths(
         &self,
         added: &mut Added<'_>,
+        list: &PropertyList<'_>,
         history: &DeathRecords,
         published: &Published<'_>,
-        (ttl, has_died_before): (Option<Value>, bool),
     ) {
-        let mut deaths = Vec::from_iter(history.deaths.iter().enumerate());
-        deaths.sort_by_key(|(_, death)| Reverse(death.recency));
-        let ends = [
-            (
-                [
-                    "x-first-death-queue",
-                    "x-first-death-reason",
-                    "x-first-death-exchange",
-                ],
-                &history.deaths[0],
-            ),
-            (
-                [
-                    "x-last-death-queue",
-                    "x-last-death-reason",
-                    "x-last-death-exchange",
-                ],
-                deaths[0].1,
-            ),
-        ];
-        for (names, death) in ends.into_iter().skip(has_died_before.into()) {
-            let values = [
-                death.queue.as_str(),
-                death.reason.header_value(),
-                published.after(&death.route).0,
-            ];
-            names
-                .into_iter()
-                .zip(values)
-                .for_each(|(name, value)| added.insert(name, &value.into()));
+        // Discarded: the publish has checked them.
+        let headers = list.headers().unwrap_or_default();
+        for (name, value) in deaths::summary(&headers, history, published) {
+            added.insert(name, &value.into());
         }
-        if let Some(exchange) = &history.last_exchange {
-            added.insert("x-last-death-exchange", &shown(exchange.as_str()).into());
-        }
+        let entries = deaths::entries(&headers, list.get(Property::Expiration), history, published);
         // Only the first time of each death is kept, and the time of the last one.
-        let last_at = self
+        let mut last_at = self
             .dead_letter
-            .map(|letter| self.details.wall_offset.to_wall(letter.at));
+            .map(|letter| self.details.wall_offset.to_wall(letter.at).0);
         let mut array = vec![ARRAY32];
         put_elements(&mut array, |output| {
             output.push(MAP32);
-            for (rank, (number, death)) in deaths.iter().enumerate() {
-                let (exchange, routing_key) = published.after(&death.route);
-                let ttl = ttl.clone().filter(|_| *number == 0).map(|ttl| ("ttl", ttl));
-                let entries = ttl.into_iter().chain([
-                    ("queue", death.queue.as_str().into()),
-                    ("reason", symbol(death.reason.header_value())),
-                    ("count", Value::Ulong(death.count)),
-                    ("first-time", timestamp(death.at.0)),
-                    (
-                        "last-time",
-                        timestamp(last_at.filter(|_| rank == 0).unwrap_or(death.at).0),
-                    ),
-                    ("exchange", exchange.into()),
-                ]);
-                put_elements(output, |output| {
-                    let values = entries.flat_map(|(name, value)| [symbol(name), value]);
-                    let count = values.map(|value| put(output, &value)).count();
-                    put(output, &symbol("routing-keys"));
-                    put_array_of_string(output, routing_key);
-                    count + 2
-                });
+            for entry in &entries {
+                let last_at = last_at.take().unwrap_or(entry.at_ms);
+                put_elements(output, |output| put_death(output, entry, last_at));
             }
-            deaths.len()
+            entries.len()
         });
         added.0.insert(DEATHS, array);
     }
@@ -394,14 +341,40 @@ fn converted_properties(list: &PropertyList<'_>) -> Vec<Value> {
     fields
 }
 
-fn put_array_of_string(output: &mut Vec<u8>, text: &str) {
+fn ttl(expiration: &[u8]) -> Option<Value> {
+    let millis: u64 = str::from_utf8(expiration).ok()?.parse().ok()?;
+    Some(Value::Uint(u32::try_from(millis).unwrap_or(u32::MAX)))
+}
+
+/// Writes the keys and values of an entry of [`DEATHS`], and returns their number.
+fn put_death(output: &mut Vec<u8>, entry: &deaths::Entry, last_at_ms: u64) -> usize {
+    // Discarded: a client may have published an entry without it.
+    let text_of = |name| field(&entry.fields, name).and_then(as_str).unwrap_or_default();
+    let ttl = ttl(text_of("original-expiration").as_bytes()).map(|ttl| ("ttl", ttl));
+    let fields = ttl.into_iter().chain([
+        ("queue", text_of("queue").into()),
+        ("reason", symbol(text_of("reason"))),
+        ("count", Value::Ulong(entry.count().max(0).cast_unsigned())),
+        ("first-time", timestamp(entry.at_ms)),
+        ("last-time", timestamp(last_at_ms)),
+        ("exchange", text_of("exchange").into()),
+    ]);
+    let values = fields.flat_map(|(name, value)| [symbol(name), value]);
+    let count = values.map(|value| put(output, &value)).count();
+
+    let keys = field(&entry.fields, "routing-keys").and_then(AMQPValue::as_array);
+    let keys = Vec::from_iter(keys.into_iter().flat_map(FieldArray::as_slice).filter_map(as_str));
+    put(output, &symbol("routing-keys"));
     output.push(ARRAY32);
     put_elements(output, |output| {
         output.push(STRING32);
-        output.put_u32(text.len() as u32);
-        output.extend_from_slice(text.as_bytes());
-        1
+        for key in &keys {
+            output.put_u32(key.len() as u32);
+            output.extend_from_slice(key.as_bytes());
+        }
+        keys.len()
     });
+    count + 2
 }
 
 fn put_section(output: &mut Vec<u8>, section: Section, value: &Value) {
