@@ -78,19 +78,21 @@ impl Delivery {
     /// The header [`STREAM_OFFSET`].
     #[must_use]
     pub fn stream_offset(&self) -> Option<u64> {
-        let mut fields = self.properties.get(self.find(HEADERS)?)?.get(4..)?;
-        loop {
-            let (name, mut value) = (short_string(&mut fields)?, fields);
-            fields = match value.try_get_u8().ok()? {
-                b'l' if name == STREAM_OFFSET.as_bytes() => return value.try_get_u64().ok(),
-                // These are skipped by their length, because the parser recurses.
-                b'A' | b'F' | b'S' | b'x' => {
-                    let bytes = value.try_get_u32().ok()?;
-                    value.get(bytes as usize..)?
-                }
-                _ => parse_value(fields).ok()?.0,
-            };
+        let (_, at) = self
+            .headers()
+            .find(|(name, _)| *name == STREAM_OFFSET.as_bytes())?;
+        self.properties[at..].strip_prefix(b"l")?.try_get_u64().ok()
+    }
+
+    /// Changes the selected headers from texts to byte arrays.
+    pub fn mark_binaries(&mut self, is_selected: impl Fn(&[u8]) -> bool) {
+        let mut properties = self.properties.to_vec();
+        for (name, at) in self.headers() {
+            if properties[at] == b'S' && is_selected(name) {
+                properties[at] = b'x';
+            }
         }
+        self.properties = properties.into();
     }
 
     /// The properties with which `user` may publish the message. A broker refuses the `user_id` of another user.
@@ -104,6 +106,25 @@ impl Delivery {
             properties[1] &= !flag(USER_ID).to_be_bytes()[1];
         }
         properties
+    }
+
+    /// The name of each header, and where its type is in `properties`.
+    fn headers(&self) -> impl Iterator<Item = (&[u8], usize)> {
+        let table = self.find(HEADERS).unwrap_or_default();
+        let mut fields = self.properties[table.clone()].get(4..).unwrap_or_default();
+        std::iter::from_fn(move || {
+            let (name, mut value) = (short_string(&mut fields)?, fields);
+            let at = table.end - fields.len();
+            fields = match value.try_get_u8().ok()? {
+                // These are skipped by their length, because the parser recurses.
+                b'A' | b'F' | b'S' | b'x' => {
+                    let bytes = value.try_get_u32().ok()?;
+                    value.get(bytes as usize..)?
+                }
+                _ => parse_value(fields).ok()?.0,
+            };
+            Some((name, at))
+        })
     }
 
     /// Where a property is in `properties`, with its length prefix.

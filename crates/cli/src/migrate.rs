@@ -15,6 +15,7 @@
 //! | `reader` | takes and settles them on RabbitMQ |
 //! | `survey` | finds the version of AMQP over which each was published |
 //! | `obstacles` | what keeps a survey from working |
+//! | `dead_letters` | the queues whose messages may be past their delivery limit |
 //! | `connections`, `channel`, `session` | the rounds over 0-9-1 and over 1.0 |
 //! | `taken` | a message of either version |
 //! | `copy` | replaces a message that has no attempt left |
@@ -30,6 +31,7 @@ mod channel;
 mod check;
 mod connections;
 mod copy;
+mod dead_letters;
 mod delays;
 mod drain;
 mod obstacles;

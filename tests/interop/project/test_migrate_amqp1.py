@@ -82,6 +82,32 @@ def test_a_mixed_queue_keeps_its_order(brokers: Brokers, queue: str, arguments: 
                 assert channel.basic_get(queue)[1:] == (BASIC, body)
 
 
+def test_a_binary_that_is_utf_8_stays_a_binary_and_a_text_a_text(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM)
+    values: dict[str, Any] = {"binary": b"abc", "text": "abc"}
+    with client(brokers, PORT) as there:
+        there.sender("/queues/jobs").publish(data(b"job", properties=values))
+    brokers.migrate()
+    with client(brokers) as here:
+        assert here.receiver("/queues/jobs").receive().message.properties == values
+
+
+def test_a_message_whose_version_no_read_tells_stays(brokers: Brokers) -> None:
+    brokers.fill("jobs", [], QUORUM)
+    with brokers.there() as channel, client(brokers, PORT) as there:
+        channel.confirm_delivery()
+        typed = pika.BasicProperties(type="amqp-1.0", headers=BASIC.headers, delivery_mode=2)
+        channel.basic_publish("", "jobs", b"\0\x53\x77\xa1\x02hi", typed)
+        channel.basic_publish("", "jobs", b"basic", BASIC)
+        # Only its first delivery shows that its publisher has set this annotation.
+        there.sender("/queues/jobs").publish(data(b"annotated", {"x-tenant": TENANT}))
+    assert "no read tells" in brokers.migrate(code=1)
+    assert brokers.bodies_here("jobs") == [b"basic", b"annotated"]
+    brokers.migrate("--published-over=0-9-1")
+    with brokers.here() as channel:
+        assert [properties.headers for _, properties, _ in take_all(channel, "jobs")] == [BASIC.headers]
+
+
 def test_a_stream_keeps_the_properties_of_amqp_1(brokers: Brokers) -> None:
     brokers.fill("events", [b"basic"], STREAM)
     messages = [native(b"data"), Message("value", subject="text")]

@@ -18,7 +18,7 @@ use serde_amqp::described::Described;
 use serde_amqp::descriptor::Descriptor;
 use tokio::time::timeout;
 
-use super::frame::{self, NOT_AMQP};
+use super::frame::{self, NotAmqp};
 use super::handshake::{self, WINDOW};
 use super::{Delivery, Message};
 use crate::socket::Socket;
@@ -531,7 +531,7 @@ impl Connection {
                 (role == Role::Receiver).then_some(Event::Outcome { ids, state })
             }
             Performative::Detach(detach) => {
-                let link = self.remote_handles.remove(&detach.handle.0).context(NOT_AMQP)?;
+                let link = self.remote_handles.remove(&detach.handle.0).context(NotAmqp)?;
                 self.detach(link);
                 self.links.remove(&link);
                 let error = detach.error.map(Refusal::from);
@@ -539,15 +539,15 @@ impl Connection {
             }
             Performative::End(end) => Some(Event::Closed(end.error.map(Refusal::from))),
             Performative::Close(close) => Some(Event::Closed(close.error.map(Refusal::from))),
-            Performative::Open(_) | Performative::Begin(_) => bail!(NOT_AMQP),
+            Performative::Open(_) | Performative::Begin(_) => bail!(NotAmqp),
         };
         self.events.extend(event);
         Ok(true)
     }
 
     fn on_attach(&mut self, attach: &Attach) -> Result<()> {
-        let link = Link(attach.name.parse().context(NOT_AMQP)?);
-        let state = self.links.get_mut(&link).context(NOT_AMQP)?;
+        let link = Link(attach.name.parse().context(NotAmqp)?);
+        let state = self.links.get_mut(&link).context(NotAmqp)?;
         self.remote_handles.insert(attach.handle.0, link);
         if state.is_sender {
             state.is_attached = attach.target.is_some();
@@ -586,7 +586,7 @@ impl Connection {
             None => {
                 let exceeds_credit = state.credit_max == 0;
                 state.count_delivery();
-                let id = transfer.delivery_id.context(NOT_AMQP)?;
+                let id = transfer.delivery_id.context(NotAmqp)?;
                 (
                     Delivery {
                         link,
@@ -622,8 +622,8 @@ impl Connection {
 
     /// The link that a broker's frame names.
     fn linked(&mut self, handle: &Handle) -> Result<(Link, &mut LinkState)> {
-        let link = *self.remote_handles.get(&handle.0).context(NOT_AMQP)?;
-        Ok((link, self.links.get_mut(&link).context(NOT_AMQP)?))
+        let link = *self.remote_handles.get(&handle.0).context(NotAmqp)?;
+        Ok((link, self.links.get_mut(&link).context(NotAmqp)?))
     }
 }
 

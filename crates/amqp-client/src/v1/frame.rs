@@ -13,8 +13,16 @@ pub(super) const SASL: u8 = 1;
 pub(super) const HEARTBEAT: &[u8] = &[0, 0, 0, 8, 2, AMQP, 0, 0];
 /// The largest frame that is sent or received.
 pub(super) const BYTES_MAX: usize = 128 << 10;
-/// The text of the error for a frame that cannot be decoded.
-pub const NOT_AMQP: &str = "the answer is not AMQP 1.0";
+
+/// The error for a frame that cannot be decoded.
+#[derive(Debug)]
+pub struct NotAmqp;
+
+impl std::fmt::Display for NotAmqp {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the answer is not AMQP 1.0")
+    }
+}
 
 /// Appends a frame on channel 0. The parts of `payload` follow the performative.
 pub(super) fn put(output: &mut Vec<u8>, kind: u8, performative: &impl Serialize, payload: &[&[u8]]) {
@@ -37,7 +45,7 @@ pub(super) fn take<T: DeserializeOwned>(input: &mut BytesMut) -> Result<Option<(
         let offset = usize::from(head.get_u8()) * 4;
         ensure!(
             size <= BYTES_MAX && (HEARTBEAT.len()..=size).contains(&offset),
-            NOT_AMQP
+            NotAmqp
         );
         if input.len() < size {
             break;
@@ -46,8 +54,8 @@ pub(super) fn take<T: DeserializeOwned>(input: &mut BytesMut) -> Result<Option<(
         body.advance(offset);
         if !body.is_empty() {
             let mut payload = &body[..];
-            let performative = take_value(&mut payload).context(NOT_AMQP)?;
-            let decoded = serde_amqp::from_slice(performative).context(NOT_AMQP)?;
+            let performative = take_value(&mut payload).context(NotAmqp)?;
+            let decoded = serde_amqp::from_slice(performative).context(NotAmqp)?;
             body.advance(performative.len());
             return Ok(Some((decoded, body)));
         }

@@ -10,7 +10,7 @@ use fe2o3_amqp_types::sasl::{SaslCode, SaslInit, SaslMechanisms, SaslOutcome};
 use serde::de::DeserializeOwned;
 
 use super::Refusal;
-use super::frame::{self, NOT_AMQP};
+use super::frame::{self, NotAmqp};
 use crate::socket::Socket;
 use crate::{PRODUCT, Url};
 
@@ -56,9 +56,9 @@ pub(super) async fn open(socket: &mut Socket, url: &Url) -> Result<(Open, Begin)
         properties: Some(Fields::from_iter([("product".into(), PRODUCT.into())])),
     };
     let Performative::Open(open) = call(socket, Performative::Open(open)).await? else {
-        bail!(NOT_AMQP);
+        bail!(NotAmqp);
     };
-    ensure!(open.max_frame_size.0 >= FRAME_BYTES_MIN, NOT_AMQP);
+    ensure!(open.max_frame_size.0 >= FRAME_BYTES_MIN, NotAmqp);
     let silence_max = Duration::from_millis(open.idle_time_out.unwrap_or(0).into());
     socket.start_heartbeats(silence_max, frame::HEARTBEAT);
     let begin = Begin {
@@ -72,7 +72,7 @@ pub(super) async fn open(socket: &mut Socket, url: &Url) -> Result<(Open, Begin)
         properties: None,
     };
     let Performative::Begin(begin) = call(socket, Performative::Begin(begin)).await? else {
-        bail!(NOT_AMQP);
+        bail!(NotAmqp);
     };
     Ok((open, begin))
 }
@@ -83,7 +83,7 @@ async fn exchange_headers(socket: &mut Socket, header: &[u8]) -> Result<()> {
         let read = socket.exchange().await;
         read.context("no AMQP greeting came: check the port, and that the broker runs")?;
     }
-    ensure!(socket.input.starts_with(header), NOT_AMQP);
+    ensure!(socket.input.starts_with(header), NotAmqp);
     socket.input.advance(header.len());
     Ok(())
 }

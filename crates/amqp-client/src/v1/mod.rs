@@ -11,7 +11,7 @@ mod origin;
 
 pub use connection::{Connection, Event, Link, Refusal, exchange_address, queue_address, start_at_offset};
 pub use fe2o3_amqp_types as types;
-pub use frame::NOT_AMQP;
+pub use frame::NotAmqp;
 pub use message::{Delivery, Message};
 pub use origin::Origin;
 pub use serde_amqp::{Value, to_vec};

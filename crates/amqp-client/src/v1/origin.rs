@@ -14,6 +14,7 @@ const SHORT_BYTES_MAX: usize = 255;
 /// A longer text of 0-9-1 becomes a binary, as does one with a zero byte.
 const STRING_BYTES_MAX: usize = 4_096;
 const STRINGS: [u8; 2] = [0xa1, 0xb1];
+const BINARIES: [u8; 2] = [0xa0, 0xb0];
 const SYMBOLS: [u8; 2] = [0xa3, 0xb3];
 /// A time further from 1970 is the overflow of a timestamp of 0-9-1 that was not in seconds.
 const MILLIS_MAX: i64 = 1 << 48;
@@ -85,6 +86,18 @@ impl Delivery {
                 key.starts_with(b"x-") && key.len() <= SHORT_BYTES_MAX && is_converted_value(value, DEPTH_MAX)
             }
         }
+    }
+
+    /// The names of the annotations and application properties that are binaries, and that no text of 0-9-1 converts to. Over 0-9-1,
+    /// RabbitMQ delivers them as texts if they were published over 1.0.
+    pub fn textlike_binaries(&self) -> impl Iterator<Item = &[u8]> {
+        let is_map = |(code, _): &(u8, &[u8])| [ANNOTATIONS[2], APPLICATION_PROPERTIES[2]].contains(code);
+        let maps = self.all_sections().filter(is_map);
+        let entries = maps.flat_map(|(_, section)| frame::entries(value_of(section).unwrap_or_default()));
+        entries.filter_map(|(name, value)| {
+            let content = frame::text(value).filter(|_| BINARIES.contains(&value[0]))?;
+            (stays_text(content) && str::from_utf8(content).is_ok()).then_some(name)
+        })
     }
 
     /// Whether a property or a name is a text that is not UTF-8. The conversion makes those of the ids and names of 0-9-1.
@@ -164,9 +177,7 @@ fn is_converted_scalar(value: &[u8]) -> bool {
             .is_ok_and(|millis| millis >= 0 && millis % 1_000 == 0 || !(-MILLIS_MAX..MILLIS_MAX).contains(&millis)),
         0x72 => content.try_get_f32().is_ok_and(f32::is_finite),
         0x82 => content.try_get_f64().is_ok_and(f64::is_finite),
-        code if STRINGS.contains(&code) => {
-            frame::text(value).is_some_and(|text| text.len() <= STRING_BYTES_MAX && !text.contains(&0))
-        }
+        code if STRINGS.contains(&code) => frame::text(value).is_some_and(stays_text),
         // null and booleans
         0x40..=0x42 | 0x56
         // All integers but ulong
@@ -175,6 +186,10 @@ fn is_converted_scalar(value: &[u8]) -> bool {
         | 0xa0 | 0xb0 => true,
         _ => false,
     }
+}
+
+fn stays_text(text: &[u8]) -> bool {
+    text.len() <= STRING_BYTES_MAX && !text.contains(&0)
 }
 
 #[cfg(test)]

@@ -479,7 +479,7 @@ impl Drain {
             if is_broken && problem.kind == ProblemKind::Unreadable {
                 self.has_failed_to_deliver = self.queue.is_quorum();
                 if is_second_read && !self.queue.is_quorum() {
-                    problem.kind = ProblemKind::Failed;
+                    problem.kind = ProblemKind::Blocked;
                 }
             } else if problem.kind == ProblemKind::Failed && self.broken_rounds >= BROKEN_ROUNDS_MAX {
                 self.has_failed_to_deliver = true;
@@ -534,6 +534,9 @@ fn batch(reader: &Reader, queue: &Queue, room: &Room, count_max: usize) -> (Vec<
 fn imported(delivery: &Taken, queue: &Queue, room: &Room) -> Result<ImportedMessage, String> {
     if delivery.body.len() as u64 > room.body_bytes_max {
         return Err(format!("the limit for a body is {}", bytes(room.body_bytes_max)));
+    }
+    if delivery.fidelity == Fidelity::Unclear {
+        return Err(obstacles::of_unclear_message());
     }
     let text = |name: &[u8]| {
         String::from_utf8(name.to_vec()).map_err(|_| "its exchange or routing key is not UTF-8")

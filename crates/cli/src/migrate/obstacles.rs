@@ -24,9 +24,19 @@ pub(super) fn of_settings(queue: &Queue, source: &Source) -> Option<String> {
         None if !source.counts_all_returns() && queue.delays_returns() => {
             "it delays the messages that return"
         }
+        None if queue.may_be_past_limit => {
+            "it gets the dead letters of a quorum queue, which keep their count of attempts and may be past its delivery limit"
+        }
         None => return None,
     };
     Some(cannot_read_twice(why))
+}
+
+/// Why a message stays that is [unclear](super::taken::Fidelity::Unclear).
+pub(super) fn of_unclear_message() -> String {
+    format!(
+        "no read tells over which version of AMQP it was published; to move the queue's rest, {NAME_THE_VERSION}"
+    )
 }
 
 /// The obstacle to a queue's next round. `room` is the number of messages that it can take here.

@@ -10,7 +10,7 @@
 //!
 //! A stream is read in rounds too, each from an offset.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use amq_protocol::types::ShortString;
 use anyhow::Result;
@@ -51,9 +51,9 @@ pub(super) struct Reader {
     /// The refused messages that will survive their return, and the others.
     refused: Vec<Tag>,
     endangered: Vec<Taken>,
-    /// The rounds over 0-9-1 that have a refused message, and whether the last is one. A quorum queue still counts their consumers.
-    refusing_rounds: u64,
-    is_refusing: bool,
+    round_count: u64,
+    /// The round of each refused message of 0-9-1 that is held, by its tag. A quorum queue still counts the consumers of those rounds.
+    refused_in: BTreeMap<u64, u64>,
     /// How many messages were replaced by copies, by the queue that has those.
     pub(super) copies: BTreeMap<String, u64>,
     /// Those of them that RabbitMQ may have converted.
@@ -90,8 +90,8 @@ impl Reader {
             stored: Vec::new(),
             refused: Vec::new(),
             endangered: Vec::new(),
-            refusing_rounds: 0,
-            is_refusing: false,
+            round_count: 0,
+            refused_in: BTreeMap::new(),
             copies: BTreeMap::new(),
             converted_copies: 0,
         })
@@ -119,7 +119,7 @@ impl Reader {
     pub(super) async fn counts(&mut self) -> Result<Counts> {
         let counts = self.connections.channel.counts(&self.name).await?;
         if counts.ready == 0 {
-            self.survey = Survey::default();
+            self.survey.mark_empty();
         }
         Ok(counts)
     }
@@ -143,7 +143,7 @@ impl Reader {
                 session.consume(&queue.name, count, offset);
             }
         }
-        self.is_refusing = false;
+        self.round_count += 1;
         self.round = Some(Round {
             version,
             count_max,
@@ -280,8 +280,8 @@ impl Reader {
 
     /// The first received message stays on RabbitMQ.
     pub(super) fn mark_refused(&mut self) {
-        if let Some(Tag::Basic(_)) = self.received.front().map(Taken::tag) {
-            self.refusing_rounds += u64::from(!std::mem::replace(&mut self.is_refusing, true));
+        if let Some(Tag::Basic(tag)) = self.received.front().map(Taken::tag) {
+            self.refused_in.insert(tag, self.round_count);
         }
         match self.received.pop_front() {
             Some(taken) if self.can_stay(&taken) => self.refused.push(taken.tag()),
@@ -327,11 +327,8 @@ impl Reader {
 
     /// Whether the queue has consumers besides its own.
     pub(super) fn has_rivals(&self, queue: &Queue, counts: Counts) -> bool {
-        let cancelled = if queue.is_quorum() {
-            self.refusing_rounds
-        } else {
-            0
-        };
+        let rounds = self.refused_in.values().filter(|_| queue.is_quorum());
+        let cancelled = BTreeSet::from_iter(rounds).len() as u64;
         counts.consumers > cancelled + u64::from(self.holds_over_link())
     }
 
@@ -407,6 +404,9 @@ impl Reader {
     async fn ack(&mut self, tags: &[Tag], is_all: bool) -> Result<()> {
         let (basic, amqp1) = by_version(tags);
         self.connections.channel.ack(&basic, is_all).await?;
+        for tag in &basic {
+            self.refused_in.remove(tag);
+        }
         match &mut self.connections.session {
             Some(session) => session.accept(&amqp1).await,
             None => Ok(()),

@@ -27,6 +27,8 @@ pub(super) struct Report {
     /// Each makes the command fail.
     problems: Vec<String>,
     class: Class,
+    /// Another run like this one may use further attempts of a message.
+    has_unreadable_queue: bool,
 }
 
 /// The counts of one queue. None = unknown, or for `on_quorate` also that the queue does not exist.
@@ -63,6 +65,7 @@ impl Report {
             notes: Vec::new(),
             problems: Vec::new(),
             class: Class::Ok,
+            has_unreadable_queue: false,
         }
     }
 
@@ -218,7 +221,10 @@ impl Report {
             (Some(problem), _) if problem.kind == ProblemKind::Failed => {
                 self.problem(Class::Unreachable, format!("{label}: {problem}"));
             }
-            (Some(problem), _) => self.problem(Class::Refused, format!("{label}: {problem}")),
+            (Some(problem), _) => {
+                self.has_unreadable_queue |= problem.kind == ProblemKind::Unreadable;
+                self.problem(Class::Refused, format!("{label}: {problem}"));
+            }
             (None, _) if !drain.refused.is_empty() => {}
             (None, _) => {
                 let advice = "run this command again, or with --follow while publishers use RabbitMQ";
@@ -257,6 +263,9 @@ impl Report {
             (Class::Ok, true) => return Ok(()),
             (Class::Ok, false) => return self.counts().check(),
             (_, true) => "some of RabbitMQ's setup will not work here",
+            _ if self.has_unreadable_queue => {
+                "the migration is not complete; follow the advice for each queue before you run it again"
+            }
             (_, false) => "the migration is not complete; it is safe to run it again",
         };
         Err(Failure::Partly {

@@ -4,16 +4,17 @@ use regex_lite::Regex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::MigrateArgs;
 use super::report::Report;
 use super::source::Source;
 use super::taken::Version;
+use super::{MigrateArgs, dead_letters};
 use crate::exit::Failure;
 
 const QUEUES: &str = "queues?columns=vhost,name,type,exclusive,auto_delete,arguments,effective_policy_definition,\
                       messages,messages_ready,messages_unacknowledged,message_bytes,consumers,segments,messages_delayed,last_delayed_at";
 const TOTALS: &str = "queues?disable_stats=true&enable_queue_totals=true&\
                       columns=vhost,name,type,messages,messages_ready,messages_unacknowledged";
+const BINDINGS: &str = "bindings?columns=vhost,source,destination,destination_type";
 const POLICY_NAMES: &str = "queues?disable_stats=true&columns=vhost,name,policy";
 /// The keys of a policy that decide whether messages wait in a queue.
 const DELAY_KEYS: [&str; 2] = ["message-ttl", "dead-letter-exchange"];
@@ -47,6 +48,9 @@ pub(super) struct Queue {
     /// `--restart-ttl` selects it.
     #[serde(skip)]
     pub(super) restarts_ttl: bool,
+    /// It may have messages that RabbitMQ drops at any return, and a survey would return them.
+    #[serde(skip)]
+    pub(super) may_be_past_limit: bool,
     pub(super) messages: Option<u64>,
     pub(super) messages_ready: Option<u64>,
     pub(super) messages_unacknowledged: Option<u64>,
@@ -84,13 +88,31 @@ impl<'a> Selection<'a> {
         self.args.options.vhost.as_ref().is_none_or(|only| only == vhost)
     }
 
+    fn has_queue(&self, queue: &Queue) -> bool {
+        let patterns = &self.args.queue;
+        patterns.is_empty() || patterns.iter().any(|pattern| pattern.matches(queue))
+    }
+
     pub(super) async fn queues(&self) -> Result<Vec<Queue>, Failure> {
         let policies = self.source.read_policies().await?;
-        let mut queues = self.list(QUEUES).await?;
+        let mut queues = self.list_vhosts(QUEUES).await?;
+        self.add_delay_keys(&mut queues, policies).await?;
+        let failing = Vec::from_iter(
+            queues
+                .iter()
+                .filter(|queue| dead_letters::keep_attempts(queue, self.source)),
+        );
+        let bindings = match failing.is_empty() {
+            true => Vec::new(),
+            false => self.source.get(BINDINGS).await?,
+        };
+        let targets = dead_letters::targets(&failing, &bindings);
+        queues.retain(|queue| self.has_queue(queue));
         for queue in &mut queues {
             queue.restarts_ttl = self.args.restart_ttl.iter().any(|it| it.matches(queue));
+            queue.may_be_past_limit = queue.has_delivery_limit(self.source)
+                && targets.contains(&(queue.vhost.clone(), queue.name.clone()));
         }
-        self.add_delay_keys(&mut queues, policies).await?;
         Ok(queues)
     }
 
@@ -100,7 +122,7 @@ impl<'a> Selection<'a> {
         if policies.is_empty() {
             return Ok(());
         }
-        for named in self.list(POLICY_NAMES).await? {
+        for named in self.list_vhosts(POLICY_NAMES).await? {
             let is_its =
                 |it: &&Value| it["vhost"] == named.vhost && it["name"].as_str() == named.policy.as_deref();
             if let Some(policy) = policies.iter().find(is_its)
@@ -127,14 +149,13 @@ impl<'a> Selection<'a> {
         if self.args.queue.is_empty() {
             return Ok(exchanges);
         }
-        let path = "bindings?columns=vhost,source,destination,destination_type";
-        let mut bindings: Vec<Value> = self.source.get(path).await?;
+        let mut bindings: Vec<Value> = self.source.get(BINDINGS).await?;
         bindings.retain(|it| {
             let queue = Queue {
                 name: it["destination"].as_str().unwrap_or_default().to_owned(),
                 ..Queue::default()
             };
-            it["destination_type"] != "queue" || self.args.queue.iter().any(|it| it.matches(&queue))
+            it["destination_type"] != "queue" || self.has_queue(&queue)
         });
         exchanges.retain(|it| {
             (bindings.iter()).any(|by| by["vhost"] == it["vhost"] && by["source"] == it["name"])
@@ -158,11 +179,15 @@ impl<'a> Selection<'a> {
     }
 
     async fn list(&self, path: &str) -> Result<Vec<Queue>, Failure> {
-        let (mut queues, patterns): (Vec<Queue>, _) = (self.source.get(path).await?, &self.args.queue);
-        queues.retain(|queue| {
-            self.has_vhost(&queue.vhost)
-                && (patterns.is_empty() || patterns.iter().any(|it| it.matches(queue)))
-        });
+        let mut queues = self.list_vhosts(path).await?;
+        queues.retain(|queue| self.has_queue(queue));
+        Ok(queues)
+    }
+
+    /// All queues of the selected vhosts.
+    async fn list_vhosts(&self, path: &str) -> Result<Vec<Queue>, Failure> {
+        let mut queues: Vec<Queue> = self.source.get(path).await?;
+        queues.retain(|queue| self.has_vhost(&queue.vhost));
         queues.sort_by(|one, other| one.id().cmp(&other.id()));
         Ok(queues)
     }
@@ -285,11 +310,12 @@ impl Queue {
     }
 
     pub(super) fn has_dead_letter_exchange(&self) -> bool {
-        let names = [
-            &self.arguments["x-dead-letter-exchange"],
-            &self.effective_policy_definition["dead-letter-exchange"],
-        ];
-        !self.is_stream() && names.into_iter().any(Value::is_string)
+        !self.is_stream() && self.text("dead-letter-exchange").is_some()
+    }
+
+    /// Its argument `x-KEY`, or else its policy's `KEY`.
+    pub(super) fn text(&self, key: &str) -> Option<&str> {
+        (self.arguments[format!("x-{key}")].as_str()).or(self.effective_policy_definition[key].as_str())
     }
 
     pub(super) fn has_single_active_consumer(&self) -> bool {
@@ -340,6 +366,10 @@ impl Queue {
         ];
         let limits = values.into_iter().filter_map(Value::as_i64);
         limits.map(|limit| limit.try_into().unwrap_or(u64::MAX)).min()
+    }
+
+    pub(super) fn has_delivery_limit(&self, source: &Source) -> bool {
+        self.delivery_limit(source).is_some_and(|limit| limit < u64::MAX)
     }
 
     /// How often RabbitMQ takes a message back, at least, before it drops or dead-letters the message.

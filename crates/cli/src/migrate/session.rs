@@ -10,7 +10,7 @@ use quorate_amqp_client::REPLY_WITHIN;
 use quorate_amqp_client::v1::types::definitions::Role;
 use quorate_amqp_client::v1::types::messaging::{Accepted, DeliveryState, Modified};
 use quorate_amqp_client::v1::{
-    Connection, Delivery, Event, Link, NOT_AMQP, Refusal, queue_address, start_at_offset,
+    Connection, Delivery, Event, Link, NotAmqp, Refusal, queue_address, start_at_offset,
 };
 use tokio::time::{Instant, timeout};
 
@@ -140,5 +140,5 @@ impl Session {
 /// message that are not UTF-8, and then cannot be decoded.
 pub(super) fn has_crashed(error: &anyhow::Error) -> bool {
     (error.downcast_ref::<Refusal>()).is_some_and(|it| it.text.starts_with("Session error"))
-        || error.to_string() == NOT_AMQP
+        || error.is::<NotAmqp>()
 }

@@ -6,11 +6,11 @@
 //! To keep the order, the rest of its round is returned with it, and then read in runs of one version. That needs the queue's head to stay as it
 //! is, so the queue must have no other consumers.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use quorate_amqp_client::v1::Origin;
 
-use super::taken::{Fidelity, Tag, Taken, Version};
+use super::taken::{Fidelity, Form, Tag, Taken, Version};
 
 /// The plans in a row that may fail. Each new one uses an attempt of the messages that the last has left.
 const MISSES_MAX: u8 = 2;
@@ -19,9 +19,7 @@ const MISSES_MAX: u8 = 2;
 pub(super) struct Survey {
     /// The versions of the next messages of the queue, as far as they are known.
     plan: VecDeque<Version>,
-    /// The digests of the planned messages, by version.
-    basic: HashSet<u64>,
-    native: HashSet<u64>,
+    seen: Seen,
     /// The current round is over 0-9-1.
     is_second_read: bool,
     /// A message of this round waits for its TTL, so the reader will return the rest.
@@ -32,6 +30,16 @@ pub(super) struct Survey {
     pub(super) is_short_of_attempts: bool,
     /// The deliveries of this round that are to be returned.
     pub(super) returning: Vec<Tag>,
+}
+
+/// What the first read has shown of the planned messages, by their digests.
+#[derive(Default)]
+struct Seen {
+    basic: HashSet<u64>,
+    /// With the origin, which can be unclear after a return.
+    native: HashMap<u64, Origin>,
+    /// The names of the [binaries](quorate_amqp_client::v1::Delivery::textlike_binaries) that a second read may get as texts.
+    binaries: HashSet<(u64, Vec<u8>)>,
 }
 
 /// What the reader knows of a message.
@@ -59,7 +67,7 @@ impl Survey {
     /// Returns a message of the round, unless it is to be [returned](Self::returning) to the queue.
     pub(super) fn sort(&mut self, mut taken: Taken, facts: Facts) -> Option<Taken> {
         taken.fidelity = match self.is_second_read {
-            true => self.sort_second(&taken, facts),
+            true => self.sort_second(&mut taken, facts),
             false => self.sort_first(&taken, facts),
         }?;
         Some(taken)
@@ -69,11 +77,15 @@ impl Survey {
         let is_next = self.returning.is_empty();
         self.is_parking |= is_next && facts.waits;
         let is_native = facts.origin != Origin::FitsBasic;
+        let origin = match facts.origin {
+            Origin::Unclear => *self.seen.native.get(&taken.digest()).unwrap_or(&Origin::Unclear),
+            known => known,
+        };
         if is_native && (is_next || !facts.survives_return) {
-            return Some(if facts.origin == Origin::Amqp1 {
-                Fidelity::Exact
-            } else {
-                Fidelity::Unsure
+            return Some(match origin {
+                Origin::Amqp1 => Fidelity::Exact,
+                _ if facts.survives_return => Fidelity::Unclear,
+                _ => Fidelity::Unreturnable,
             });
         } else if self.is_parking {
             return Some(Fidelity::Parked);
@@ -84,38 +96,46 @@ impl Survey {
         }
         if is_next {
             self.plan.clear();
-            self.basic.clear();
-            self.native.clear();
+            self.seen = Seen::default();
         }
-        let (version, digests) = match is_native {
-            true => (Version::Amqp1, &mut self.native),
-            false => (Version::Basic, &mut self.basic),
-        };
-        digests.insert(taken.digest());
-        self.plan.push_back(version);
+        self.plan.push_back(self.seen.add(taken, origin));
         self.returning.push(taken.tag());
         None
     }
 
     /// A TTL, a priority or another client may have changed the queue's head since the first read.
-    fn sort_second(&mut self, taken: &Taken, facts: Facts) -> Option<Fidelity> {
+    fn sort_second(&mut self, taken: &mut Taken, facts: Facts) -> Option<Fidelity> {
         let (digest, is_next) = (taken.digest(), self.returning.is_empty());
-        if taken.is_redelivered() && self.basic.contains(&digest) {
+        if taken.is_redelivered() && self.seen.basic.contains(&digest) {
             if is_next && self.plan.is_empty() {
                 self.misses = 0;
             }
-            return Some(if self.native.contains(&digest) {
+            if let Form::Basic(delivery) = &mut taken.form
+                && !self.seen.binaries.is_empty()
+            {
+                delivery.mark_binaries(|name| self.seen.binaries.contains(&(digest, name.to_vec())));
+            }
+            return Some(if self.seen.native.contains_key(&digest) {
                 Fidelity::Unsure
             } else {
                 Fidelity::Exact
             });
         } else if !facts.survives_return {
+            self.is_short_of_attempts = true;
             return Some(Fidelity::Unreturnable);
         }
         self.misses = self.misses.saturating_add(is_next.into());
         self.plan.clear();
         self.returning.push(taken.tag());
         None
+    }
+
+    /// Forgets the queue's messages, but not that they are short of attempts: a quorum queue without a leader also seems empty.
+    pub(super) fn mark_empty(&mut self) {
+        *self = Self {
+            is_short_of_attempts: self.is_short_of_attempts,
+            ..Self::default()
+        };
     }
 
     /// Whether it has returned messages that it has not read again.
@@ -130,6 +150,23 @@ impl Survey {
 
     pub(super) fn keeps_missing(&self) -> bool {
         self.misses >= MISSES_MAX
+    }
+}
+
+impl Seen {
+    /// Returns the version over which the message is read next.
+    fn add(&mut self, taken: &Taken, origin: Origin) -> Version {
+        let digest = taken.digest();
+        if origin != Origin::FitsBasic {
+            self.native.insert(digest, origin);
+            return Version::Amqp1;
+        }
+        self.basic.insert(digest);
+        if let Form::Amqp1(delivery) = &taken.form {
+            let names = delivery.textlike_binaries();
+            self.binaries.extend(names.map(|name| (digest, name.to_vec())));
+        }
+        Version::Basic
     }
 }
 
@@ -196,6 +233,8 @@ mod tests {
         let kept = [('b', Fidelity::Exact), ('z', Fidelity::Unreturnable)];
         assert_eq!(round(&mut survey, "bEz").1, kept);
         assert!(survey.returning.len() == 1 && !survey.has_plan());
+        survey.mark_empty();
+        assert!(survey.is_short_of_attempts);
     }
 
     #[test]

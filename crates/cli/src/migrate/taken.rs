@@ -45,8 +45,10 @@ pub(super) enum Form {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fidelity {
     Exact,
-    /// RabbitMQ may have converted it, and a read over the other version would not tell.
+    /// It has a twin of the other version, for which a read may have taken it.
     Unsure,
+    /// RabbitMQ may have converted it, and a read over the other version would not tell. So it stays.
+    Unclear,
     /// RabbitMQ may have converted it, and would drop it at its return.
     Unreturnable,
     /// RabbitMQ may have converted it, so it is not moved in this round.
