@@ -35,6 +35,10 @@ const COVERED_ELSEWHERE: &[(OldRule, &str)] = &[
         "a_delay_does_not_hide_that_a_mandatory_message_has_no_route",
     ),
     (
+        OldRule::EarlierAnnotationsErased,
+        "a_merge_above_the_limit_keeps_the_short_earlier_ones_and_says_so_from_version_7_on",
+    ),
+    (
         OldRule::NoDeferrals,
         "a_token_from_before_version_7_claims_nothing",
     ),

@@ -163,7 +163,7 @@ fn a_batch_of_unread_letters_has_room_for_their_annotations_as_text() {
     let (_, first) = stored.log.broker.unread_letters(None).unwrap();
     assert_eq!(first.len(), 9);
     assert_eq!(stored.read(), 100);
-    assert_eq!(stored.ids_in("a").len(), 100);
+    assert_eq!(stored.log.ids_in("a").len(), 100);
 }
 
 #[test]
