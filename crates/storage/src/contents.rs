@@ -591,14 +591,6 @@ impl Contents {
         partly.map_or(Ok(None), Err)
     }
 
-    /// Reads a content from the cache of recently read runs. Never blocks on the disk. `None` is a cache miss; the
-    /// content may still exist.
-    pub fn get_cached(&self, index: u64, number: u32) -> Option<Bytes> {
-        let id = (index, number);
-        let volumes = self.inner.volumes.lock();
-        volumes.spanning(id).find_map(|volume| volume.find_cached(id))
-    }
-
     /// Iterates over the contents in id order, starting at `from`. Skips a content whose write a crash interrupted. A
     /// dropped volume stays on disk until the iterator is done with it.
     pub fn range(&self, from: (u64, u32)) -> impl Iterator<Item = Result<Content, StorageError>> + '_ {

@@ -105,7 +105,7 @@ pub use data_dir::RESTORE_FILE;
 pub use error::{OpenError, StorageError, disk_failure_in};
 pub use files::DiskSpace;
 pub use journal::{Coverage, Journal, JournalStats};
-pub use log::{Done, FLUSH_BUCKETS, Log, LogStats, Record};
+pub use log::{Done, FLUSH_BUCKETS, Log, LogStats, PartialEntry, Record};
 pub use options::{LogEngine, Options, Split};
 pub use panics::panic_is_caught;
 pub use shard_dirs::ShardDirs;

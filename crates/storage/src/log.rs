@@ -1,6 +1,7 @@
 //! The Raft log: entries, vote, committed point and purge marker.
 
 mod entries;
+mod partial;
 mod recover;
 mod sizes;
 mod state;
@@ -23,6 +24,7 @@ use parking_lot::{Condvar, Mutex};
 use quorate_mutants::mutant;
 
 pub(crate) use self::entries::{Entries, chunk_of};
+pub use self::partial::PartialEntry;
 pub(crate) use self::recover::Recovered;
 use self::state::{Closing, Command, Marker, State};
 pub use self::stats::{FLUSH_BUCKETS, LogStats};

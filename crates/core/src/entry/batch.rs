@@ -19,6 +19,8 @@
 //! One row of the table therefore locates a content, without decoding the requests. A content is a `u32` with the length of its
 //! properties, the properties, and the body.
 
+use std::ops::Range;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -138,6 +140,29 @@ pub fn content(batch: &Bytes, number: u32) -> Result<Bytes, BatchError> {
 /// If the bytes are not a batch.
 pub fn contents(batch: &Bytes) -> Result<Vec<Bytes>, BatchError> {
     Head::read(batch)?.all_contents(batch)
+}
+
+/// Where the table locates the contents with these numbers, as far as the batch has them. `start` is any beginning of the batch that
+/// includes its head.
+///
+/// # Errors
+///
+/// If the bytes are not the beginning of a batch.
+pub fn table_rows(start: &[u8], numbers: Range<u32>) -> Result<Range<usize>, BatchError> {
+    let count = Head::read_alone(start)?.contents;
+    let row = |number: u32| HEAD_BYTES + number.min(count) as usize * PLACE_BYTES;
+    Ok(row(numbers.start)..row(numbers.end))
+}
+
+/// Where in its batch the content of each of these [rows](table_rows) is.
+pub fn places(rows: &[u8]) -> impl Iterator<Item = Range<usize>> {
+    rows.as_chunks().0.iter().map(place)
+}
+
+fn place(row: &[u8; PLACE_BYTES]) -> Range<usize> {
+    let mut row = &row[..];
+    let offset = row.get_u32_le() as usize;
+    offset..offset.saturating_add(row.get_u32_le() as usize)
 }
 
 /// Encodes outcomes, for the node that forwarded their requests.
@@ -262,7 +287,14 @@ struct Head {
 impl Head {
     /// Reads the head, and checks that the table and the requests are all there.
     fn read(batch: &Bytes) -> Result<Self, BatchError> {
-        let mut bytes = &batch[..];
+        let head = Self::read_alone(batch)?;
+        if batch.len() < head.contents_at() {
+            return Err(BatchError::Truncated("requests"));
+        }
+        Ok(head)
+    }
+
+    fn read_alone(mut bytes: &[u8]) -> Result<Self, BatchError> {
         let version = MachineVersion(*bytes.first().ok_or(BatchError::Truncated("head"))?).supported()?;
         if bytes.len() < HEAD_BYTES {
             return Err(BatchError::Truncated("head"));
@@ -272,17 +304,13 @@ impl Head {
         let contents = bytes.get_u32_le();
         let requests = bytes.get_u32_le();
         let requests_bytes = bytes.get_u32_le();
-        let head = Self {
+        Ok(Self {
             version,
             at,
             contents,
             requests,
             requests_bytes,
-        };
-        if batch.len() < head.contents_at() {
-            return Err(BatchError::Truncated("requests"));
-        }
-        Ok(head)
+        })
     }
 
     fn requests_at(&self) -> usize {
@@ -294,9 +322,7 @@ impl Head {
     }
 
     fn content(&self, batch: &Bytes, number: u32) -> Result<Bytes, BatchError> {
-        let mut place = &batch[HEAD_BYTES + number as usize * PLACE_BYTES..];
-        let offset = place.get_u32_le() as usize;
-        let end = offset.saturating_add(place.get_u32_le() as usize);
+        let Range { start: offset, end } = place(&batch[HEAD_BYTES..].as_chunks().0[number as usize]);
         if offset < self.contents_at() || end > batch.len() {
             return Err(BatchError::Malformed(format!(
                 "content {number} is at {offset}..{end}"

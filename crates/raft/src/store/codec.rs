@@ -26,7 +26,8 @@ use crate::types::{
 };
 
 const VERSION: u8 = 1;
-const RECORD_HEADER: usize = 2 + 24;
+/// The bytes of a record before its payload.
+pub(super) const RECORD_HEADER: usize = 2 + 24;
 /// A smaller payload is copied into its record, because a slice would keep a larger network buffer in the log's cache.
 const SHARED_BYTES_MIN: usize = 64 << 10;
 

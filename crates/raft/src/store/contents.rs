@@ -1,12 +1,8 @@
 //! Reads the content of a message from the log's in-memory tail, the log on disk, or a volume.
 //!
-//! A consumer has a limited number of messages in flight, so every wait for the disk, or just for the reader
-//! thread, lowers its rate. Queues are mostly consumed in log order, so this module reads ahead as a kernel
-//! does (Wu, Xi and Xu, *On the design of a new Linux readahead framework*, 2008): two nearby misses start
-//! read-ahead, and the first hit in a read-ahead window triggers the read of the next one. An isolated read
-//! triggers no read-ahead, but waits for one that is in progress.
+//! The disk is read in [windows](super::window), whose sizes the [cache](super::window_cache) decides. A miss waits for a read-ahead that
+//! is in progress.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -21,28 +17,22 @@ use tokio::sync::Semaphore;
 use crate::environment::blocking;
 use crate::error::ContentError;
 use crate::health::Waits;
-use crate::store::log_store::{contents_of, entry_of};
+use crate::store::log_store::entry_of;
+use crate::store::window::{Span, Window};
+use crate::store::window_cache::{WINDOW_BYTES_MAX, WindowCache};
 use crate::types::Batch;
 
 /// Maximum concurrent disk reads, besides one read-ahead.
 const READS_MAX: usize = 4;
-/// Bytes in one read-ahead window.
-const AHEAD_BYTES: usize = 2 << 20;
-/// A miss is sequential if it is at most this many entries after an earlier one.
-const NEAR: u64 = 16;
-/// Number of remembered misses. Several queues may be consumed concurrently.
-const MISSES_MAX: usize = 8;
-/// Maximum number of cached windows. The least recently used is evicted first.
-const STRETCHES_MAX: usize = 64;
 /// The windows may take as many bytes as the log's cache, and at least this many.
-const CACHE_BYTES_MIN: usize = 4 * AHEAD_BYTES;
+const CACHE_BYTES_MIN: usize = 4 * WINDOW_BYTES_MAX;
 
 /// Reads the contents of one store.
 pub(crate) struct Reader {
     store: Arc<Store>,
     /// Returns the applied index. Later entries may still be replaced, and are never read ahead.
     applied: Box<dyn Fn() -> u64 + Send + Sync>,
-    cache: Mutex<Cache>,
+    cache: Mutex<WindowCache>,
     /// Limits concurrent reads, because each reader thread retains memory.
     reads: Semaphore,
     in_flight: Waits,
@@ -106,11 +96,7 @@ impl Reader {
         if let Some([record]) = self.store.log.read_cached(id.index, id.index + 1, 0).as_deref() {
             return content_of(id, record).map(Some);
         }
-        if let Some((content, read_ahead)) = self.cache.lock().find(id) {
-            read_ahead.next.take_if(|next| self.read_ahead(*next));
-            return Ok(Some(content));
-        }
-        Ok(self.store.contents.get_cached(id.index, id.number))
+        Ok(self.cache.lock().find(id, |span| self.read_ahead(span)))
     }
 
     #[inline(never)]
@@ -126,29 +112,35 @@ impl Reader {
             if let Some(content) = self.find_cached(id)? {
                 return Ok(content);
             }
-            if self.cache.lock().miss(id.index) {
-                self.read_ahead(first_of(id.index + 1));
-            }
+            let (span, is_sequential) = self.cache.lock().plan(id, self.cache_bytes_max());
             let reader = Arc::clone(self);
-            let read = blocking::read(&self.store.log, &self.in_flight, move || reader.read(id, bytes));
-            read.await.map_err(|error| damaged(id, &error))?
+            let read = move || reader.read(span, is_sequential, bytes);
+            let read = blocking::read(&self.store.log, &self.in_flight, read);
+            let content = read.await.map_err(|error| damaged(id, &error))??;
+            // It counts as the first use of its window.
+            self.cache.lock().find(id, |span| self.read_ahead(span));
+            Ok(content)
         })
     }
 
-    /// Blocks on the disk.
-    fn read(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
+    /// Reads a window, and returns its first content, which has `bytes`. Blocks on the disk.
+    fn read(&self, span: Span, is_sequential: bool, bytes: u32) -> Result<Bytes, ContentError> {
+        let id = span.from;
+        let window = Window::read(&self.store, span, (self.applied)().max(id.index));
+        if let Some((_, content)) = window.find(id) {
+            let content = content.clone();
+            self.cache
+                .lock()
+                .keep(window, is_sequential, self.cache_bytes_max());
+            return Ok(content);
+        }
+        // It is gone or damaged, or has just moved from the log to a volume.
         let storage = |source| ContentError::Storage { id, source };
         let records = self.store.log.read(id.index, id.index + 1, 0).map_err(storage)?;
         let Some(record) = records.first() else {
             let content = self.store.contents.get(id.index, id.number, bytes as usize);
             return content.map_err(storage)?.ok_or(ContentError::Gone(id));
         };
-        let read_ahead = ReadAhead::of_entries(&records);
-        let mut cache = self.cache.lock();
-        // A concurrent read may have cached it already.
-        if cache.find(id).is_none() {
-            cache.keep(read_ahead, self.cache_bytes_max());
-        }
         content_of(id, record)
     }
 
@@ -158,7 +150,7 @@ impl Reader {
     }
 
     /// Starts a read-ahead in the background. Returns false if one is already in progress.
-    fn read_ahead(self: &Arc<Self>, from: MessageId) -> bool {
+    fn read_ahead(self: &Arc<Self>, span: Span) -> bool {
         let Ok(turn) = Arc::clone(&self.ahead).try_lock_owned() else {
             return false;
         };
@@ -168,122 +160,13 @@ impl Reader {
             let (log, in_flight) = (reader.store.log.clone(), reader.in_flight.clone());
             // An error means that the runtime stops.
             let _ = blocking::read(&log, &in_flight, move || {
-                let read_ahead = reader.fill_read_ahead(from);
-                reader.cache.lock().keep(read_ahead, reader.cache_bytes_max());
+                let window = Window::read(&reader.store, span, (reader.applied)());
+                reader.cache.lock().keep(window, true, reader.cache_bytes_max());
             })
             .await;
         });
         true
     }
-
-    /// Reads one window. Blocks on the disk. Unreadable contents are skipped; a later direct read reports the
-    /// error.
-    fn fill_read_ahead(&self, from: MessageId) -> ReadAhead {
-        let Store { log, contents, .. } = &*self.store;
-        if log.purged().is_none_or(|(purged, _)| purged < from.index) {
-            let records = log
-                .read(from.index, (self.applied)() + 1, AHEAD_BYTES)
-                .unwrap_or_default();
-            return ReadAhead {
-                next: records.last().map(|last| first_of(last.index + 1)),
-                ..ReadAhead::of_entries(&records)
-            };
-        }
-        let mut read_ahead = ReadAhead::default();
-        for content in contents.range((from.index, from.number)).map_while(Result::ok) {
-            let (index, number) = (content.index, content.number);
-            read_ahead.bytes += content.bytes.len() + size_of_val(&content);
-            read_ahead
-                .contents
-                .push((MessageId { index, number }, content.bytes));
-            if read_ahead.bytes >= AHEAD_BYTES {
-                read_ahead.next = Some(MessageId {
-                    index,
-                    number: number + 1,
-                });
-                break;
-            }
-        }
-        read_ahead
-    }
-}
-
-/// A read-ahead window: contents that were read together.
-#[derive(Default)]
-struct ReadAhead {
-    /// In order.
-    contents: Vec<(MessageId, Bytes)>,
-    /// Approximate bytes of memory that they hold.
-    bytes: usize,
-    /// Where the next read-ahead starts, on the first hit in this window.
-    next: Option<MessageId>,
-}
-
-impl ReadAhead {
-    fn of_entries(records: &[Record]) -> Self {
-        let mut read_ahead = Self::default();
-        for record @ &Record { index, .. } in records {
-            let ids = (0..).map(|number| MessageId { index, number });
-            read_ahead
-                .contents
-                .extend(ids.zip(contents_of(record).unwrap_or_default()));
-            read_ahead.bytes += record.entry_len();
-        }
-        read_ahead.bytes += size_of_val(&read_ahead.contents[..]);
-        read_ahead
-    }
-
-    fn find(&self, id: MessageId) -> Option<Bytes> {
-        let at = self
-            .contents
-            .binary_search_by_key(&id, |(known, _)| *known)
-            .ok()?;
-        Some(self.contents[at].1.clone())
-    }
-}
-
-/// Recently read windows, most recent first.
-#[derive(Default)]
-struct Cache {
-    read_aheads: VecDeque<ReadAhead>,
-    /// Indexes of entries.
-    misses: VecDeque<u64>,
-}
-
-impl Cache {
-    fn find(&mut self, id: MessageId) -> Option<(Bytes, &mut ReadAhead)> {
-        let mut read_aheads = self.read_aheads.iter().enumerate();
-        let (at, content) = read_aheads.find_map(|(at, read_ahead)| Some((at, read_ahead.find(id)?)))?;
-        let read_ahead = self.read_aheads.remove(at)?;
-        self.read_aheads.push_front(read_ahead);
-        Some((content, &mut self.read_aheads[0]))
-    }
-
-    fn keep(&mut self, read_ahead: ReadAhead, bytes_max: usize) {
-        let mut bytes = read_ahead.bytes;
-        self.read_aheads.truncate(STRETCHES_MAX - 1);
-        self.read_aheads.retain(|older| {
-            bytes += older.bytes;
-            bytes <= bytes_max
-        });
-        self.read_aheads.push_front(read_ahead);
-    }
-
-    /// Records a miss. Returns true if it is sequential and the first in its entry.
-    fn miss(&mut self, index: u64) -> bool {
-        if self.misses.contains(&index) {
-            return false;
-        }
-        let near = index.saturating_sub(NEAR)..index;
-        let follows = self.misses.iter().any(|earlier| near.contains(earlier));
-        self.misses.truncate(MISSES_MAX - 1);
-        self.misses.push_front(index);
-        follows
-    }
-}
-
-fn first_of(index: u64) -> MessageId {
-    MessageId { index, number: 0 }
 }
 
 fn content_of(id: MessageId, record: &Record) -> Result<Bytes, ContentError> {
@@ -310,6 +193,7 @@ mod tests {
 
     use super::*;
     use crate::store::codec::encode_record;
+    use crate::store::window::first_of;
     use crate::types::{Entry, LeaderId, LogId};
 
     const BYTES: u32 = 10_000;
@@ -364,9 +248,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_reads_the_log_in_order_waits_for_the_disk_twice() {
+    async fn who_reads_the_log_in_order_waits_for_the_disk_once() {
         let (_dir, reader) = reader(ENTRIES);
-        assert_eq!(consume(&reader, 1..=ENTRIES).await, [1, 2]);
+        assert_eq!(consume(&reader, 1..=ENTRIES).await, [1]);
     }
 
     #[tokio::test]
@@ -379,7 +263,7 @@ mod tests {
         log.purge_to(ENTRIES, Bytes::new(), Box::new(Result::unwrap));
         log.flush().unwrap();
         let missed = consume(&reader, 1..=ENTRIES).await;
-        assert!(matches!(missed.last(), Some(..10)), "{missed:?}");
+        assert_eq!(missed, [1]);
         assert_matches!(
             reader.content(first_of(0), BYTES).await,
             Err(ContentError::Gone(_))
@@ -387,42 +271,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn reads_far_from_each_other_bring_nothing_else() {
+    async fn a_content_is_read_from_the_middle_of_its_entry_in_any_order() {
         let (_dir, reader) = reader(ENTRIES);
-        for index in [1, 100, 200, 101] {
-            assert_eq!(consume(&reader, index..=index).await, [index]);
+        for id in Vec::from_iter(ids(1..=20)).into_iter().rev() {
+            assert_eq!(reader.content(id, BYTES).await.unwrap(), body(id));
         }
+        let beyond = MessageId { index: 30, number: 3 };
+        assert_matches!(
+            reader.content(beyond, BYTES).await,
+            Err(ContentError::Damaged { .. })
+        );
+    }
+
+    #[test]
+    fn a_window_has_only_the_contents_from_its_start_up_to_its_size() {
+        let (_dir, reader) = reader(ENTRIES);
+        let from = MessageId { index: 7, number: 2 };
+        let window = Window::read(&reader.store, Span { from, bytes: 25_000 }, ENTRIES);
+        let expected = Vec::from_iter(ids(7..=8).skip(2).take(3).map(|id| (id, body(id))));
+        assert_eq!(window.contents, expected);
+        assert_eq!(window.next, MessageId { index: 8, number: 2 });
     }
 
     #[tokio::test]
     async fn an_entry_that_may_yet_be_replaced_is_not_read_ahead() {
         let (_dir, reader) = reader(5);
-        assert_eq!(consume(&reader, 1..=6).await, [1, 2, 6]);
-    }
-
-    #[test]
-    fn an_entry_that_two_have_read_is_kept_once() {
-        let (_dir, reader) = reader(ENTRIES);
-        for _ in 0..2 {
-            reader.read(first_of(1), BYTES).unwrap();
-        }
-        assert_eq!(reader.cache.lock().read_aheads.len(), 1);
-    }
-
-    #[test]
-    fn the_cache_is_bounded_by_count_and_by_bytes() {
-        for (bytes, kept) in [(1, STRETCHES_MAX), (333, 3), (2_000, 1)] {
-            let mut cache = Cache::default();
-            for _ in 0..2 * STRETCHES_MAX {
-                cache.keep(
-                    ReadAhead {
-                        bytes,
-                        ..ReadAhead::default()
-                    },
-                    1_000,
-                );
-            }
-            assert_eq!(cache.read_aheads.len(), kept);
-        }
+        assert_eq!(consume(&reader, 1..=6).await, [1, 6]);
     }
 }

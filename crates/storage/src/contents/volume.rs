@@ -350,11 +350,6 @@ impl Volume {
             .map_err(|problem| StorageError::corrupt(format!("the contents of entry {index}: {problem}")))?;
         Ok(Some(Run::of_entry(index, contents)))
     }
-
-    /// Looks up a content in the run cache, without touching the disk.
-    pub(super) fn find_cached(&self, id: Id) -> Option<Bytes> {
-        self.slot.kept(id)?.find(id)
-    }
 }
 
 impl Drop for Volume {

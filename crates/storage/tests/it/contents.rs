@@ -154,8 +154,6 @@ fn a_segment_of_the_log_is_kept_for_what_is_alive_in_it() {
         for Content { index, number, bytes } in &live {
             let found = store.contents.get(*index, *number, bytes.len()).unwrap();
             assert_eq!(found.as_ref(), Some(bytes), "{index}/{number}");
-            let cached = store.contents.get_cached(*index, *number);
-            assert!(cached.is_none_or(|cached| cached == bytes), "{index}/{number}");
         }
         let walked = all(store);
         assert!(live.iter().all(|content| walked.contains(content)));
