@@ -14,13 +14,16 @@ use crate::command::{Binding, Destination};
 /// Bits after the point of a logarithm.
 const FRACTION_BITS: u32 = 24;
 
-/// The bindings of one exchange, in the order of their destinations' names.
-pub(super) type Targets = BTreeMap<Arc<Binding>, Node>;
+/// The bindings of one exchange, in the order of their destinations' names, each with its weight.
+pub(super) type Targets = BTreeMap<Arc<Binding>, (Node, u32)>;
 
 /// The hash modulo the number of bindings.
 pub(super) fn by_modulus(targets: &Targets, value: &str) -> Option<Node> {
     let place = xxh3_64(value.as_bytes()).checked_rem(targets.len() as u64)?;
-    targets.values().nth(usize::try_from(place).ok()?).copied()
+    targets
+        .values()
+        .nth(usize::try_from(place).ok()?)
+        .map(|(node, _)| *node)
 }
 
 /// Weighted rendezvous hashing (Schindelhauer and Schomaker, 2005): each binding draws an exponentially distributed
@@ -28,16 +31,24 @@ pub(super) fn by_modulus(targets: &Targets, value: &str) -> Option<Node> {
 /// values only for itself, and a removed one gives up only its own.
 pub(super) fn by_weight(targets: &Targets, value: &str) -> Option<Node> {
     let seed = xxh3_64(value.as_bytes());
-    let draw = |binding: &Binding| {
+    let mut lowest: Option<(u64, Node)> = None;
+    for (binding, &(node, weight)) in targets {
         let name = match &binding.destination {
             Destination::Queue(name) => name.as_str(),
             Destination::Exchange(name) => name.as_str(),
         };
-        let distance = negative_log2(xxh3_64_with_seed(name.as_bytes(), seed));
-        (distance << 32) / u64::from(weight(binding).unwrap_or(1))
-    };
-    let lowest = targets.iter().min_by_key(|(binding, _)| draw(binding));
-    lowest.map(|(_, node)| *node)
+        let fraction = xxh3_64_with_seed(name.as_bytes(), seed);
+        // As -log2(x) ≥ 1 - x, most bindings are known to lose without a logarithm.
+        let distance_min = !fraction >> (u64::BITS - FRACTION_BITS);
+        if lowest.is_some_and(|(draw, _)| distance_min << 32 >= draw.saturating_mul(weight.into())) {
+            continue;
+        }
+        let draw = (negative_log2(fraction) << 32) / u64::from(weight);
+        if lowest.is_none_or(|(lowest, _)| draw < lowest) {
+            lowest = Some((draw, node));
+        }
+    }
+    lowest.map(|(_, node)| node)
 }
 
 /// The key of a binding of a consistent-hash exchange, if it is a positive integer.
@@ -75,7 +86,7 @@ mod tests {
                 routing_key: weight.to_string(),
                 headers: None,
             };
-            (Arc::new(binding), Node::Queue(QueueId(number)))
+            (Arc::new(binding), (Node::Queue(QueueId(number)), *weight))
         });
         let targets = targets.collect();
         let choice = |value: usize| match choose(&targets, &value.to_string()) {
@@ -115,6 +126,26 @@ mod tests {
                 .zip(after)
                 .all(|(before, after)| *before == after || *before == 1)
         );
+    }
+
+    #[test]
+    fn skipping_bindings_changes_no_choice() {
+        fn by_all_draws(targets: &Targets, value: &str) -> Option<Node> {
+            let draw = |(node, weight): (Node, u32)| {
+                let Node::Queue(QueueId(number)) = node else {
+                    panic!("{node:?}");
+                };
+                let fraction = xxh3_64_with_seed(format!("q{number}").as_bytes(), xxh3_64(value.as_bytes()));
+                (negative_log2(fraction) << 32) / u64::from(weight)
+            };
+            targets
+                .values()
+                .min_by_key(|target| draw(**target))
+                .map(|(node, _)| *node)
+        }
+        for weights in [&[1; 20][..], &[7, 1, 300, 20, 20], &[u32::MAX; 5]] {
+            assert_eq!(choices(by_weight, weights), choices(by_all_draws, weights));
+        }
     }
 
     #[test]

@@ -87,7 +87,7 @@ pub(super) fn names_of(binding: &Binding) -> impl Iterator<Item = &String> {
     binding.headers.iter().flat_map(|wanted| wanted.headers.keys())
 }
 
-fn shorten(value: &str) -> Cow<'_, str> {
+pub(super) fn shorten(value: &str) -> Cow<'_, str> {
     if value.len() <= KEPT_VALUE_BYTES_MAX {
         return Cow::Borrowed(value);
     }

@@ -5,6 +5,7 @@
 
 mod delay;
 mod hash;
+mod header_index;
 mod headers;
 mod route;
 mod router;

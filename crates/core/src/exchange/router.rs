@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::header_index::HeaderIndex;
 use super::trie::Trie;
 use super::{ExchangeId, Headers, hash};
 use crate::command::{Binding, ExchangeKind};
@@ -25,7 +26,7 @@ pub(crate) enum Router {
     Direct(BTreeMap<String, BTreeSet<BindingTarget>>),
     Fanout(BTreeSet<BindingTarget>),
     Topic(Trie<BindingTarget>),
-    Headers(BTreeSet<BindingTarget>),
+    Headers(HeaderIndex),
     ConsistentHash(hash::Targets),
     ModulusHash(hash::Targets),
 }
@@ -36,7 +37,7 @@ impl Router {
             ExchangeKind::Direct => Self::Direct(BTreeMap::new()),
             ExchangeKind::Fanout => Self::Fanout(BTreeSet::new()),
             ExchangeKind::Topic => Self::Topic(Trie::default()),
-            ExchangeKind::Headers => Self::Headers(BTreeSet::new()),
+            ExchangeKind::Headers => Self::Headers(HeaderIndex::default()),
             ExchangeKind::ConsistentHash => Self::ConsistentHash(BTreeMap::new()),
             // A random choice is the hash of a value that differs for each message.
             ExchangeKind::ModulusHash | ExchangeKind::LocalRandom => Self::ModulusHash(BTreeMap::new()),
@@ -49,11 +50,14 @@ impl Router {
                 let key = target.1.routing_key.clone();
                 by_key.entry(key).or_default().insert(target);
             }
-            Self::Fanout(targets) | Self::Headers(targets) => {
+            Self::Fanout(targets) => {
                 targets.insert(target);
             }
+            Self::Headers(index) => index.insert(&target),
             Self::ConsistentHash(targets) | Self::ModulusHash(targets) => {
-                targets.insert(target.1, target.0);
+                let (node, binding) = target;
+                let weight = hash::weight(&binding).unwrap_or(1);
+                targets.insert(binding, (node, weight));
             }
             Self::Topic(patterns) => {
                 let binding = target.1.clone();
@@ -73,9 +77,10 @@ impl Router {
                     }
                 }
             }
-            Self::Fanout(targets) | Self::Headers(targets) => {
+            Self::Fanout(targets) => {
                 targets.remove(target);
             }
+            Self::Headers(index) => index.remove(target),
             Self::ConsistentHash(targets) | Self::ModulusHash(targets) => {
                 targets.remove(&target.1);
             }
@@ -118,16 +123,9 @@ impl Router {
             Self::Topic(patterns) => {
                 patterns.visit(key, steps_max, &mut |(node, _): &BindingTarget| visit(*node))
             }
-            Self::Headers(targets) => {
-                let mut steps = 0;
-                for (node, binding) in targets {
-                    let wanted = binding.headers.as_ref();
-                    steps += wanted.map_or(0, |wanted| wanted.headers.len());
-                    if headers.fit(wanted) {
-                        visit(*node);
-                    }
-                }
-                steps
+            Self::Headers(index) => {
+                index.matching(headers).for_each(visit);
+                index.steps()
             }
         }
     }
