@@ -9,6 +9,7 @@ use quorate_node::types::{
     Binding, Destination, Details, ExchangeKind, ExchangeName, Pattern, QueueName, Settings, Timestamp,
     UserName, VhostName,
 };
+use quorate_rabbitmq::amqp1::filter::Fields;
 use quorate_rabbitmq::amqp1::{Encoded, Item, Sections, make_encodable};
 use quorate_rabbitmq::arguments::{self, ExchangeFlags};
 use quorate_rabbitmq::definitions::reexport;
@@ -109,7 +110,7 @@ pub(crate) fn amqp1_message(input: &[u8]) -> bool {
         content: inbound.publication.content,
     };
     let encoded = Encoded::of_stream(&queue, &stored);
-    let _ = encoded.fields();
+    let _ = Fields::of(&queue, &stored.content);
     assert!(input.ends_with(&encoded.footer) && stored.content.body.ends_with(&encoded.body));
     let delivered = [&encoded.head[..], &encoded.body, &encoded.footer].concat();
     Sections::scan(delivered.into())

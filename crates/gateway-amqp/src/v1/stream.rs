@@ -12,7 +12,7 @@ use quorate_node::activity::Count;
 use quorate_node::broker::{Claim, ReadOptions, StreamFilter, StreamPage, StreamReader};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{QueueName, Start, Timestamp};
-use quorate_rabbitmq::amqp1::filter::Filter;
+use quorate_rabbitmq::amqp1::filter::{Fields, Filter};
 use quorate_rabbitmq::amqp1::{Encoded, text, to_table};
 use quorate_rabbitmq::streams::{ConsumerOptions, FILTER, MATCH_UNFILTERED, OFFSET};
 use quorate_rabbitmq::table::short;
@@ -200,13 +200,13 @@ impl Page {
         (self.unsent, self._memory) = Default::default();
         let mut page = self.reader.next_page().await?;
         for message in std::mem::take(&mut page.messages) {
-            let encoded = Encoded::of_stream(queue, &message);
-            let fields = (!self.conditions.is_empty()).then(|| encoded.fields());
+            let fields = (!self.conditions.is_empty()).then(|| Fields::of(queue, &message.content));
             if fields
                 .as_ref()
                 .is_none_or(|fields| self.conditions.iter().all(|filter| filter.matches(fields)))
             {
-                self.unsent.push_back((message.offset, encoded));
+                self.unsent
+                    .push_back((message.offset, Encoded::of_stream(queue, &message)));
             } else if let Some(claim) = self.reader.claim() {
                 claim.deliver(message.offset).settle(true);
             }

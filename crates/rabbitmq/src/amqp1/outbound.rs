@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use amq_protocol::types::{AMQPValue, FieldArray};
+use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 use bytes::{BufMut as _, Bytes};
 use quorate_node::broker::StreamMessage;
 use quorate_node::content::Content;
@@ -17,7 +17,7 @@ use super::inbound::annotation_items;
 use super::value::{
     MAP32, binary, from_field, parse_uuid, put, put_elements, string_or_binary, symbol, text, timestamp,
 };
-use super::{BASIC_TYPE, CC, DEATHS, ENCODED_BODY, Item, Section, Sections, address, header, property};
+use super::{BASIC_TYPE, CC, DEATHS, ENCODED_BODY, Item, Section, Sections, address, property};
 use crate::message::deaths::{self, Published};
 use crate::message::{self, DELAY, PERSISTENT, Property, PropertyList};
 use crate::streams::OFFSET;
@@ -104,22 +104,34 @@ impl Encoded {
     pub fn bytes(&self) -> usize {
         self.head.len() + self.body.len() + self.footer.len()
     }
+}
 
-    /// What a filter reads of it.
+impl Fields {
+    /// What a filter reads of a message, as a consumer would get it. That takes much less than to encode the message.
     #[must_use]
-    pub fn fields(&self) -> Fields {
-        let (mut fields, mut rest) = (Fields::default(), &self.head[..]);
-        while let Ok((section, item)) = Section::take(&mut rest)
-            && section < Section::Data
-        {
-            match (section, (section != Section::Annotations).then(|| item.value())) {
-                (Section::Header, Some(Ok(Value::List(header)))) => {
-                    if let Some(Value::Ubyte(priority)) = header.get(header::PRIORITY) {
-                        fields.priority = Some(*priority);
-                    }
-                }
-                (Section::Properties, Some(Ok(Value::List(properties)))) => fields.properties = properties,
-                (Section::ApplicationProperties, Some(Ok(Value::Map(entries)))) => {
+    pub fn of(queue: &QueueName, content: &Content) -> Self {
+        let priority = |list: &PropertyList<'_>| list.get(Property::Priority).map(|priority| priority[0]);
+        let Some((list, envelope)) = stored_sections(content) else {
+            let encoded = message::basic_properties(queue, content);
+            // Discarded: the publish has checked them.
+            let list = PropertyList::parse(&encoded).unwrap_or_default();
+            let headers = list.headers().unwrap_or_default();
+            let named = application_properties(&headers).map(|(name, value)| (name.to_owned(), value));
+            return Self {
+                priority: priority(&list),
+                properties: converted_properties(&list),
+                application_properties: named.collect(),
+            };
+        };
+        let mut fields = Self {
+            priority: priority(&list),
+            ..Self::default()
+        };
+        let mut rest = envelope.properties;
+        while let Ok((section, item)) = Section::take(&mut rest) {
+            match (section, item.value()) {
+                (Section::Properties, Ok(Value::List(properties))) => fields.properties = properties,
+                (Section::ApplicationProperties, Ok(Value::Map(entries))) => {
                     let named = entries
                         .into_iter()
                         .filter_map(|(key, value)| Some((text(&key)?.to_owned(), value)));
@@ -134,10 +146,7 @@ impl Encoded {
 
 impl Delivery<'_> {
     fn encode(&self, content: &Content) -> Encoded {
-        let stored = PropertyList::parse_stored(&content.amqp_properties).ok();
-        if let Some((list, envelope)) = stored
-            && let Some(envelope) = Envelope::parse(envelope)
-        {
+        if let Some((list, envelope)) = stored_sections(content) {
             return self.as_published(content, &list, &envelope);
         }
         let encoded = message::basic_properties(self.queue, content);
@@ -176,15 +185,16 @@ impl Delivery<'_> {
     fn converted(&self, content: &Content, list: &PropertyList<'_>) -> Encoded {
         // Discarded: the publish has checked them.
         let headers = list.headers().unwrap_or_default();
-        let (mut added, mut application) = (Added::default(), OrderedMap::new());
+        let mut added = Added::default();
         for (name, value) in &headers {
             match (name.as_str(), value) {
                 ("CC", AMQPValue::FieldArray(_)) => added.insert(CC, &from_field(value)),
                 (name, _) if name.starts_with("x-") => added.insert(name, &from_field(value)),
-                (_, AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_)) => {}
-                (name, _) => drop(application.insert(name.into(), from_field(value))),
+                _ => {}
             }
         }
+        let application = application_properties(&headers).map(|(name, value)| (name.into(), value));
+        let application = OrderedMap::from_iter(application);
         if let Some(kind) = list.get(Property::Type) {
             added.insert(BASIC_TYPE, &string_or_binary(kind));
         }
@@ -307,6 +317,21 @@ impl<'a> Added<'a> {
         put(&mut encoded, value);
         self.0.insert(name, encoded);
     }
+}
+
+/// None unless the message was published over AMQP 1.0.
+fn stored_sections(content: &Content) -> Option<(PropertyList<'_>, Envelope<'_>)> {
+    let (list, envelope) = PropertyList::parse_stored(&content.amqp_properties).ok()?;
+    Some((list, Envelope::parse(envelope)?))
+}
+
+/// The headers of 0-9-1 that become application properties.
+fn application_properties(headers: &FieldTable) -> impl Iterator<Item = (&str, Value)> {
+    headers.into_iter().filter_map(|(name, value)| match value {
+        _ if name.as_str().starts_with("x-") => None,
+        AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => None,
+        _ => Some((name.as_str(), from_field(value))),
+    })
 }
 
 /// The fields of the properties section, without the absent ones at its end.

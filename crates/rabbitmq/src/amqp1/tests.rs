@@ -127,7 +127,7 @@ fn a_native_message_is_converted() {
         ..Content::default()
     };
     let (queue, message) = stored(content);
-    let fields = Encoded::of_stream(&queue, &message).fields();
+    let fields = filter::Fields::of(&queue, &message.content);
     assert_eq!(fields.priority, Some(3));
     assert_eq!(fields.application_properties["colour"], Value::from("red"));
 }
