@@ -70,12 +70,14 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
     if args.exec.is_none() || sink.is_file() {
         sink.prepare_for_acks()?;
     }
-    let consumer = open(&args, args.prefetch(&sink), context).await?;
+    let prefetch = args.prefetch(&sink);
+    let consumer = open(&args, prefetch, context).await?;
     let mut session = Session {
         args,
         context,
         sink: &sink,
         consumer,
+        prefetch,
         handled: 0,
         acks: VecDeque::new(),
         stale: 0,
@@ -139,6 +141,7 @@ struct Session<'a> {
     context: &'a Context,
     sink: &'a Sink,
     consumer: Consumer,
+    prefetch: u32,
     handled: u64,
     acks: VecDeque<SettleFuture>,
     /// Settlements that came too late.
@@ -175,12 +178,13 @@ impl Session<'_> {
         self.args.count.is_none_or(|count| self.handled < count)
     }
 
-    /// Each settlement lets the broker deliver one more message. So near the end of `--count`, the prefetch falls before each.
-    async fn limit_deliveries(&self) -> Result<(), Failure> {
+    /// Each settlement lets the broker deliver one more message, so the prefetch must not exceed what is left of `--count`. A change
+    /// takes a commit of its own, so it halves the prefetch.
+    async fn limit_deliveries(&mut self) -> Result<(), Failure> {
         let left = self.args.count.map(|count| count - self.handled);
-        let prefetch = u64::from(self.args.prefetch(self.sink));
-        if let Some(left) = left.filter(|left| *left < prefetch) {
-            self.consumer.set_credit(left as u32).await?;
+        if let Some(left) = left.filter(|left| *left < self.prefetch.into()) {
+            self.prefetch = left.div_ceil(2) as u32;
+            self.consumer.set_credit(self.prefetch).await?;
         }
         Ok(())
     }
