@@ -139,7 +139,7 @@ impl<R: BufRead> LineReader<R> {
                 self.text.consume(1);
                 continue;
             }
-            let end = buffer.iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+            let end = memchr::memchr2(b'\n', b'\r', buffer);
             let len = end.unwrap_or(buffer.len());
             line.extend_from_slice(&buffer[..len]);
             self.is_after_cr = buffer.get(len) == Some(&b'\r');
