@@ -5,12 +5,15 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use quorate_node::BrokerError;
 use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
 use quorate_node::connection::{Availability, Connection};
 use quorate_node::memory::Use;
-use quorate_node::types::{QueueName, Rejection, Reply, Settlement, Target, Verdict, VhostName};
+use quorate_node::types::{
+    Leased, QueueCounts, QueueName, Rejection, Reply, Settlement, Target, Verdict, VhostName,
+};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::message::{self, Inbound, Outbound};
 use quorate_rabbitmq::requeue::Requeue;
@@ -27,6 +30,8 @@ use crate::trace_context::TraceContext;
 const GET_COUNT_MAX: usize = 1_000;
 const GET_BYTES_MAX: usize = 16 << 20;
 const GET_WITHIN: Duration = Duration::from_secs(10);
+/// As JSON, the next messages are taken to have at most this many times the mean bytes of their queue's messages.
+const GET_SIZE_MARGIN: u64 = 4;
 /// A connection's commands wait for a leader without a limit of their own.
 const CALL_WITHIN: Duration = Duration::from_secs(15);
 
@@ -178,36 +183,60 @@ impl Get {
     async fn take(&self, call: &Call, connection: &mut Connection) -> Result<(String, Vec<Settlement>)> {
         let (mut messages, mut settlements, start) = (Vec::new(), Vec::new(), Instant::now());
         let mut memory = call.broker.account().charge(Use::Work, 0);
-        while messages.len() < self.count
-            && memory.bytes() < GET_BYTES_MAX
-            && start.elapsed() < GET_WITHIN
-            && let Some(leased) = connection.get(self.queue.clone(), !self.requeues).await?
-            && let Some(content) = connection.content(&leased).await?
-        {
-            let details = connection
-                .lease_details(leased.token, &content)
-                .unwrap_or_default();
-            // Discarded: the queue has no counts only if it was deleted meanwhile.
-            let left = connection
-                .queue_counts(&self.queue)
-                .await
-                .unwrap_or_default()
-                .ready;
-            let delivery = json!({ "redelivered": leased.redelivered, "message_count": left });
-            let text = merged(
-                self.json(&message::outbound(&leased, content, &details))?,
-                delivery,
-            )
-            .to_string();
-            memory.set(memory.bytes() + text.len());
-            messages.push(text);
-            connection.counter().delivery(&leased, Count::Got);
-            settlements.push(Settlement {
-                token: leased.token,
-                verdict: self.verdict.clone(),
-            });
+        while messages.len() < self.count && memory.bytes() < GET_BYTES_MAX && start.elapsed() < GET_WITHIN {
+            let leases = self.lease(
+                connection,
+                self.count - messages.len(),
+                GET_BYTES_MAX - memory.bytes(),
+            );
+            let leases = leases.await?;
+            if leases.is_empty() {
+                break;
+            }
+            let mut left = self.counts(connection).await.ready + leases.len() as u64;
+            for leased in leases {
+                let token = leased.token;
+                left -= 1;
+                if memory.bytes() >= GET_BYTES_MAX {
+                    let verdict = Verdict::Release;
+                    connection.settle(&[Settlement { token, verdict }]);
+                } else if let Some(content) = connection.content(&leased).await? {
+                    let details = connection.lease_details(token, &content).unwrap_or_default();
+                    let delivery = json!({ "redelivered": leased.redelivered, "message_count": left });
+                    let message = self.json(&message::outbound(&leased, content, &details))?;
+                    let text = merged(message, delivery).to_string();
+                    memory.set(memory.bytes() + text.len());
+                    messages.push(text);
+                    connection.counter().delivery(&leased, Count::Got);
+                    let verdict = self.verdict.clone();
+                    settlements.push(Settlement { token, verdict });
+                }
+            }
         }
         Ok((format!("[{}]", messages.join(",")), settlements))
+    }
+
+    /// Leases the next messages together, so that they share commits. A surplus would be marked as redelivered, so it takes only as
+    /// many as are likely to fit into `bytes_max`.
+    async fn lease(
+        &self,
+        connection: &Connection,
+        count_max: usize,
+        bytes_max: usize,
+    ) -> Result<Vec<Leased>> {
+        let counts = self.counts(connection).await;
+        let mean_bytes = counts.bytes / counts.ready.max(1) + 1;
+        let fitting = bytes_max as u64 / (GET_SIZE_MARGIN * mean_bytes);
+        let count = fitting.min(counts.ready).clamp(1, count_max as u64);
+        let gets = (0..count).map(|_| connection.get(self.queue.clone(), !self.requeues));
+        let mut leases = Vec::from_iter(try_join_all(gets).await?.into_iter().flatten());
+        leases.sort_by_key(|leased| leased.token.grant);
+        Ok(leases)
+    }
+
+    async fn counts(&self, connection: &Connection) -> QueueCounts {
+        // Discarded: the queue has no counts only if it was deleted meanwhile.
+        connection.queue_counts(&self.queue).await.unwrap_or_default()
     }
 
     fn json(&self, message: &Outbound) -> Result<Value> {
