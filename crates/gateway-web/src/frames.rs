@@ -107,6 +107,11 @@ impl Frames {
         self.sending_since.is_some()
     }
 
+    /// Whether the output has room for another delivery.
+    pub(crate) fn can_deliver(&self) -> bool {
+        self.socket.can_deliver()
+    }
+
     /// Queues a JSON message.
     pub(crate) fn send(&mut self, message: &impl serde::Serialize) {
         let text = serde_json::to_vec(message).expect("its keys are strings");
@@ -138,6 +143,18 @@ impl Frames {
             }
         }
         Ok(None)
+    }
+
+    /// The next message of a client that has logged in, if it is one frame that has already been read.
+    pub(crate) fn take_buffered(&mut self) -> Result<Option<Bytes>, End> {
+        const FINAL_TEXT_OR_BINARY: [u8; 2] = [0x81, 0x82];
+        if !(self.socket.input.first()).is_some_and(|first| FINAL_TEXT_OR_BINARY.contains(first)) {
+            return Ok(None);
+        }
+        match self.take_frame(true)? {
+            Some((header, payload)) => self.receive(&header, payload),
+            None => Ok(None),
+        }
     }
 
     /// Awaits the answer to a request. The request then counts as waiting for the node, not for a slow client.

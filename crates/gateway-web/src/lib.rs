@@ -15,7 +15,7 @@
 //! | `page` | keeps one page of a list |
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
 //! | `api` | the operations, and their OpenAPI document |
-//! | `socket`, `frames` | the WebSocket's requests, and its frames |
+//! | `socket`, `answers`, `frames` | the WebSocket's requests, their answers in order, and its frames |
 //! | `management` | RabbitMQ's management API |
 //! | `dashboard` | the files of the dashboard |
 
@@ -24,6 +24,7 @@
 // The futures of a call are nested more deeply than the compiler allows by default.
 #![recursion_limit = "256"]
 
+mod answers;
 mod api;
 mod caller;
 mod contract;

@@ -1,15 +1,16 @@
 //! The WebSocket: publish, subscribe and settle from a browser.
 //!
 //! Each message is a JSON object. A request has an `op`, the fields of the same HTTP operation, and an `id` if its sender
-//! wants to recognize the answer. Requests are executed one after the other.
+//! wants to recognize the answer. Requests take effect, and are [answered](crate::answers), in their order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_node::access::Credentials;
 use quorate_node::connection::{Availability, Connection as Handle, LoggedIn};
-use quorate_node::memory::{Charge, Decoding};
+use quorate_node::memory::Decoding;
 use quorate_node::session::Event;
 use quorate_node::types::{ConsumerId, Role, Secret};
 use quorate_node::wait;
@@ -17,10 +18,11 @@ use quorate_node::{BrokerError, Class, Reason};
 use serde::de::DeserializeOwned;
 use serde::de::value::MapDeserializer;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
+use crate::answers::{Answers, Begun, Id, Publishing};
 use crate::api::consume::{Action, Settle, Subscription, delivery};
 use crate::api::new_message::Publish;
 use crate::caller::{Messenger, Visitor};
@@ -29,6 +31,8 @@ use crate::input;
 use crate::problem::{Problem, Result};
 
 const SUBSCRIPTIONS_MAX: usize = 100;
+/// The most requests that are begun before their answers are sent.
+const REQUESTS_AT_ONCE: usize = 512;
 /// How often a socket without a connection to its vhost checks its login.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 /// How long a socket that ends waits for the release of its leases.
@@ -115,12 +119,13 @@ impl Connection {
                 self.end_subscriptions(frames, reason, text).await?;
                 continue;
             }
-            let (can_deliver, has_handle) = (!frames.is_sending(), self.handle.is_some());
+            let (can_deliver, has_handle) = (
+                !frames.is_sending() && frames.can_deliver(),
+                self.handle.is_some(),
+            );
             tokio::select! {
                 request = frames.step(self.login.is_some()) => if let Some(request) = request? {
-                    let (answer, _decoded) = frames.during(self.answer(&request)).await;
-                    frames.send(&answer);
-                    drop(answer);
+                    self.answer_from(request, frames).await?;
                 },
                 Some(()) = async { self.handle.as_mut()?.wait_for_event(can_deliver).await; Some(()) } => self.deliver(frames),
                 Some(_) = async { Some(availability.as_mut()?.changed().await) } => {}
@@ -138,15 +143,19 @@ impl Connection {
         let (Some(handle), Some(login), false) = (&mut self.handle, &self.login, frames.is_sending()) else {
             return;
         };
-        match handle.next_event() {
-            Some(Event::Deliver { leased, content, .. }) => frames.send(&Pushed {
-                delivery: delivery(&login.broker, leased, content),
-            }),
-            Some(Event::Cancelled { consumer, queue }) => {
-                let problem = Problem::from(BrokerError::ConsumerCancelled(queue));
-                frames.send(&json!({ "unsubscribed": self.queues.remove(&consumer), "problem": problem }));
+        while frames.can_deliver()
+            && let Some(event) = handle.next_event()
+        {
+            match event {
+                Event::Deliver { leased, content, .. } => frames.send(&Pushed {
+                    delivery: delivery(&login.broker, leased, content),
+                }),
+                Event::Cancelled { consumer, queue } => {
+                    let problem = Problem::from(BrokerError::ConsumerCancelled(queue));
+                    frames
+                        .send(&json!({ "unsubscribed": self.queues.remove(&consumer), "problem": problem }));
+                }
             }
-            None => {}
         }
     }
 
@@ -171,32 +180,51 @@ impl Connection {
         Ok(())
     }
 
-    /// The answer repeats the request's `id`, so the memory of the decoded request is returned with it.
-    async fn answer(&mut self, request: &[u8]) -> (Value, Option<Charge>) {
+    /// Answers a request, and those that were read with it.
+    async fn answer_from(&mut self, first: Bytes, frames: &mut Frames) -> Result<(), End> {
+        let (mut answers, mut next) = (Answers::default(), Ok(Some(first)));
+        for count in 1.. {
+            let Ok(Some(request)) = &next else { break };
+            let (id, begun) = frames.during(self.begin(request, &mut answers)).await;
+            frames.during(answers.add(id, begun)).await;
+            next = match self.login.is_some() && count < REQUESTS_AT_ONCE {
+                true => frames.take_buffered(),
+                false => Ok(None),
+            };
+        }
+        for answer in frames.during(answers.into_known()).await {
+            frames.send(&answer);
+        }
+        next.map(drop)
+    }
+
+    async fn begin(&mut self, request: &[u8], answers: &mut Answers) -> (Id, Result<Begun>) {
         let account = self.visitor.peer.socket.account().clone();
         let parse = async {
             let charge = account.reserve_decoded(Decoding::json(request)?).await?;
             let not_an_object = |error| Problem::invalid(format_args!("a request is a JSON object: {error}"));
-            let mut fields = serde_json::from_slice::<Fields<'_>>(request).map_err(not_an_object)?;
-            let id = fields.remove("id").map(Value::deserialize).transpose();
-            Ok((id.map_err(not_an_object)?, fields, charge))
+            let fields = serde_json::from_slice::<Fields<'_>>(request).map_err(not_an_object)?;
+            Ok((fields, charge))
         };
-        let (id, result, charge) = match parse.await {
-            Ok((id, fields, charge)) => (id, Box::pin(self.execute(fields)).await, Some(charge)),
-            Err(problem) => (None, Err(problem), None),
-        };
-        let mut answer = match result {
-            Ok(result) => json!({ "result": result }),
-            Err(problem) => json!({ "problem": problem }),
-        };
-        answer["id"] = id.into();
-        (answer, charge)
+        match parse.await {
+            Ok((mut fields, _charge)) => {
+                let id = fields.remove("id").map(RawValue::to_owned);
+                (id, Box::pin(self.execute(fields, answers)).await)
+            }
+            Err(problem) => (None, Err(problem)),
+        }
     }
 
-    async fn execute(&mut self, mut fields: Fields<'_>) -> Result<Value> {
+    async fn execute(&mut self, mut fields: Fields<'_>, answers: &mut Answers) -> Result<Begun> {
         let op = text(&mut fields, "op")?;
+        if matches!(op.as_str(), "login" | "subscribe" | "unsubscribe") {
+            answers.finish().await;
+        }
         if op == "login" {
-            return self.log_in(parse(fields)?).await.map(|()| json!({}));
+            return self
+                .log_in(parse(fields)?)
+                .await
+                .map(|()| Begun::done(&json!({})));
         }
         let login = self.login.clone();
         let login = login.ok_or_else(|| Problem::new(Reason::LoginRefused, "send the op login first"))?;
@@ -211,10 +239,22 @@ impl Connection {
         };
         let action = match op.as_str() {
             "publish" => {
-                return parse::<Publish>(fields)?
-                    .send(&messenger, None)
-                    .await
-                    .map(|confirm| json!(confirm));
+                let request = parse::<Publish>(fields)?;
+                let (names, publish) = (request.names(), request.resolve(&messenger, None)?);
+                let broker = messenger.broker;
+                answers.send_settlements().await;
+                if handle.takes_call(&publish) {
+                    let answer = handle.submit_call(publish).await?;
+                    return Ok(Begun::Publishing(Publishing {
+                        broker,
+                        names,
+                        answer,
+                    }));
+                }
+                answers.finish().await;
+                return Ok(Begun::done(
+                    &names.confirm(&broker.publish(publish).await?, &broker),
+                ));
             }
             "subscribe" => {
                 let queue = text(&mut fields, "queue")?;
@@ -231,7 +271,7 @@ impl Connection {
                     .open(handle, consumer, &queue)
                     .await?;
                 self.queues.insert(consumer, queue.clone());
-                return Ok(json!({ "queue": queue }));
+                return Ok(Begun::done(&json!({ "queue": queue })));
             }
             "unsubscribe" => {
                 let Unsubscribe { queue } = parse(fields)?;
@@ -239,7 +279,7 @@ impl Connection {
                     self.queues.remove(&consumer);
                     handle.unsubscribe(consumer).await?;
                 }
-                return Ok(json!({ "queue": queue }));
+                return Ok(Begun::done(&json!({ "queue": queue })));
             }
             "ack" => Action::Ack,
             "nack" => Action::Nack,
@@ -252,10 +292,9 @@ impl Connection {
                 ));
             }
         };
-        parse::<Settle>(fields)?
-            .send(action, &login.broker.for_settling().on_any_node())
-            .await
-            .map(|results| json!(results))
+        let broker = login.broker.for_settling().on_any_node();
+        let settling = parse::<Settle>(fields)?.resolve(action, &broker)?;
+        Ok(Begun::Settling(broker, settling))
     }
 
     async fn log_in(&mut self, login: Login) -> Result<()> {

@@ -12,7 +12,7 @@ use quorate_node::connection::{Availability, Connection};
 use quorate_node::content::Content;
 use quorate_node::memory::Use;
 use quorate_node::session::{self, Event, Leases};
-use quorate_node::types::{ConsumerId, DeadLetter, Leased, Millis, Settlement, Verdict};
+use quorate_node::types::{ConsumerId, DeadLetter, Leased, Millis, Rejection, Settled, Settlement, Verdict};
 use quorate_node::{Broker, BrokerError};
 use quorate_rabbitmq::message::json_of_delivery;
 use serde::{Deserialize, Serialize};
@@ -97,7 +97,8 @@ macro_rules! settlements {
         #[doc = $summary]
         #[utoipa::path(post, path = $path, request_body = Settle)]
         async fn $name(Settler(messenger): Settler, Input(settle): Input<Settle>) -> Answer<Settlements> {
-            settle.send(Action::$action, &messenger.broker).await.map(Json)
+            let settling = settle.resolve(Action::$action, &messenger.broker)?;
+            settling.send(&messenger.broker).await.map(Json)
         }
     )*};
 }
@@ -298,8 +299,7 @@ impl Subscription {
 }
 
 impl Settle {
-    /// Each lease has a result of its own. If none was settled, the first error is the answer.
-    pub(crate) async fn send(self, action: Action, broker: &Broker) -> Result<Settlements> {
+    pub(crate) fn resolve(self, action: Action, broker: &Broker) -> Result<Settling> {
         self.check(action)?;
         let (reason, delay, lease) = (self.reason, self.delay_ms.map(Millis), lease_of(self.lease_ms));
         let (verdict, done) = match action {
@@ -326,33 +326,10 @@ impl Settle {
                 verdict: verdict.clone(),
             })
         };
-        let (_, results) = broker
-            .settle(None, tokens.iter().map(settlement).collect::<Result<_>>()?)
-            .await?;
-        if let Some(Err(rejection)) = results.first().filter(|_| results.iter().all(Result::is_err)) {
-            return Err(BrokerError::from(rejection.clone()).into());
-        }
-        let results = tokens.into_iter().zip(results).map(|(token, result)| {
-            let (leased_until_ms, outcome) = match result.map_err(BrokerError::from) {
-                Ok(settled) => (
-                    Some(
-                        settled
-                            .leased_until
-                            .map(|at| broker.wall_offset().show(at))
-                            .into(),
-                    ),
-                    Outcome::done(done),
-                ),
-                Err(error) => (None, Outcome::refused(error.reason().name(), &error.to_string())),
-            };
-            json::Settlement {
-                leased_until_ms,
-                outcome,
-                token,
-            }
-        });
-        Ok(Settlements {
-            results: results.collect(),
+        Ok(Settling {
+            settlements: tokens.iter().map(settlement).collect::<Result<_>>()?,
+            tokens,
+            done,
         })
     }
 
@@ -371,5 +348,53 @@ impl Settle {
             field,
             format_args!("`{field}` is only for {operations}"),
         ))
+    }
+}
+
+/// A valid request to settle leases.
+pub(crate) struct Settling {
+    pub(crate) settlements: Vec<Settlement>,
+    tokens: Vec<String>,
+    /// The outcome of a lease that is settled.
+    done: &'static str,
+}
+
+impl Settling {
+    pub(crate) async fn send(mut self, broker: &Broker) -> Result<Settlements> {
+        let (_, results) = broker.settle(None, std::mem::take(&mut self.settlements)).await?;
+        self.answer(results, broker)
+    }
+
+    /// Each lease has a result of its own. If none was settled, the first error is the answer.
+    pub(crate) fn answer(
+        self,
+        results: Vec<Result<Settled, Rejection>>,
+        broker: &Broker,
+    ) -> Result<Settlements> {
+        if let Some(Err(rejection)) = results.first().filter(|_| results.iter().all(Result::is_err)) {
+            return Err(BrokerError::from(rejection.clone()).into());
+        }
+        let results = self.tokens.into_iter().zip(results).map(|(token, result)| {
+            let (leased_until_ms, outcome) = match result.map_err(BrokerError::from) {
+                Ok(settled) => (
+                    Some(
+                        settled
+                            .leased_until
+                            .map(|at| broker.wall_offset().show(at))
+                            .into(),
+                    ),
+                    Outcome::done(self.done),
+                ),
+                Err(error) => (None, Outcome::refused(error.reason().name(), &error.to_string())),
+            };
+            json::Settlement {
+                leased_until_ms,
+                outcome,
+                token,
+            }
+        });
+        Ok(Settlements {
+            results: results.collect(),
+        })
     }
 }

@@ -34,7 +34,7 @@ pub(crate) mod new_message;
 mod permissions;
 mod placements;
 mod policies;
-mod publish;
+pub(crate) mod publish;
 mod queue_settings;
 mod queues;
 mod quotas;

@@ -106,7 +106,7 @@ impl Publish {
     }
 
     /// `key` is the dedup id of a message that has none, and tells a repeat of one that has. In a batch, the message's place is appended.
-    pub(super) fn resolve(self, messenger: &Messenger, key: Option<&str>) -> Result<broker::Publish> {
+    pub(crate) fn resolve(self, messenger: &Messenger, key: Option<&str>) -> Result<broker::Publish> {
         let target = match (&self.queue, &self.exchange) {
             (Some(queue), None) => Target::Queue(messenger.queue(queue)?),
             (None, Some(exchange)) => broker::exchange_target(messenger.exchange(exchange)?, self.mandatory),

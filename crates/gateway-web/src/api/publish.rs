@@ -4,10 +4,10 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
 use percent_encoding::percent_decode_str;
 use quorate_json::{Position, messages as json};
-use quorate_node::Reason;
 use quorate_node::broker::{self, Published};
 use quorate_node::content::Content;
 use quorate_node::types::{Settlement, Target, Verdict};
+use quorate_node::{Broker, Reason};
 use quorate_rabbitmq::message::set_content_type;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -182,12 +182,31 @@ async fn transact(
 
 impl Publish {
     pub(crate) async fn send(self, messenger: &Messenger, key: Option<&str>) -> Result<Confirm> {
-        let (queue, exchange) = (self.queue.clone(), self.exchange.clone());
-        let (at, published) = messenger.broker.publish(self.resolve(messenger, key)?).await?;
-        Ok(Confirm {
-            exchange,
-            ..Confirm::new(position(at, &messenger.broker), &published, queue)
-        })
+        let names = self.names();
+        let answer = messenger.broker.publish(self.resolve(messenger, key)?).await?;
+        Ok(names.confirm(&answer, &messenger.broker))
+    }
+
+    pub(crate) fn names(&self) -> TargetNames {
+        TargetNames {
+            queue: self.queue.clone(),
+            exchange: self.exchange.clone(),
+        }
+    }
+}
+
+/// The target of a publish as its request names it.
+pub(crate) struct TargetNames {
+    queue: Option<String>,
+    exchange: Option<String>,
+}
+
+impl TargetNames {
+    pub(crate) fn confirm(self, (at, published): &(broker::Position, Published), broker: &Broker) -> Confirm {
+        Confirm {
+            exchange: self.exchange,
+            ..Confirm::new(position(*at, broker), published, self.queue)
+        }
     }
 }
 

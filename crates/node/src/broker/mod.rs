@@ -53,7 +53,7 @@ mod pacing;
 mod placements;
 mod policies;
 mod propose;
-mod publish;
+pub(crate) mod publish;
 mod queues;
 mod reader;
 mod readiness;

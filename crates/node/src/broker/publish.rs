@@ -202,7 +202,7 @@ impl Broker {
     }
 }
 
-fn goes_to_shard(groups: &RaftGroups, publish: &Publish) -> bool {
+pub(crate) fn goes_to_shard(groups: &RaftGroups, publish: &Publish) -> bool {
     groups.is_target_placed(&publish.target, publish.first_key())
 }
 
@@ -262,7 +262,7 @@ impl SubmittedPublishes {
     }
 }
 
-fn published((position, reply): (Position, Reply)) -> Answered<Published> {
+pub(crate) fn published((position, reply): (Position, Reply)) -> Answered<Published> {
     match reply {
         Reply::Published(published) => Ok((position, published.into())),
         other => Err(unexpected(&other)),

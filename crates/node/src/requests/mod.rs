@@ -27,7 +27,7 @@ mod gauges;
 mod operate;
 mod partitions;
 mod polling;
-mod propose;
+pub(crate) mod propose;
 mod queries;
 mod streams;
 mod summary;

@@ -25,7 +25,7 @@ use crate::shard::forward::{Submission, transfer};
 use crate::shard::work;
 
 /// How long a call that is served on any node waits for a leader. The time for its contents is added.
-const CALL_WITHIN: Duration = Duration::from_secs(15);
+pub(crate) const CALL_WITHIN: Duration = Duration::from_secs(15);
 
 /// How long a call waits for buffer space in the pipeline to a shard.
 const ENQUEUE_WITHIN: Duration = Duration::from_secs(2);

@@ -13,6 +13,7 @@
 //! | `logins` | the logins of a socket whose requests carry their own credentials |
 //! | `transact` | the connection's transactions |
 
+mod calls;
 mod consumers;
 mod expiry;
 mod logins;
