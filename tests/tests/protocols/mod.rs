@@ -26,6 +26,7 @@ mod released_json;
 mod rules;
 mod schedules;
 mod streams;
+mod websocket;
 mod without_replica;
 
 use anyhow::{Context, Result, ensure};

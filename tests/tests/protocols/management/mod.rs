@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use quorate_client::{Message, Permissions, Role};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Nodes;
 
@@ -61,6 +61,37 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
             assert_eq!(get(path).await?.status, status, "{path}");
         }
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_get_of_many_keeps_their_order_and_leaves_those_beyond_its_size() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    client.declare_queue("q").send().await?;
+    // The many small ones hide the size of the first ones.
+    for _ in 0..2 {
+        client.publish("q", vec![b'x'; 9 << 20]).await?;
+    }
+    let bodies = Vec::from_iter((0..300).map(|number| number.to_string()));
+    client
+        .publish_all("q", bodies.iter().cloned().map(Message::new))
+        .await?;
+    let get = async || {
+        let body = r#"{"count":500,"ackmode":"ack_requeue_false","encoding":"auto"}"#;
+        let response = nodes.http(0, "POST /api/queues/%2F/q/get", body).await?;
+        anyhow::Ok(serde_json::from_value::<Vec<Value>>(response.json)?)
+    };
+    assert_eq!(get().await?.len(), 2);
+    let all_are_back = async || (client.describe_queue("q").await.ok()?.counts.ready == 300).then_some(());
+    nodes.cluster().wait_until("the release", all_are_back).await?;
+
+    let got = get().await?;
+    let got = got
+        .iter()
+        .map(|message| json!([message["payload"], message["message_count"]]));
+    let expected = bodies.iter().zip((0..300).rev()).map(|pair| json!(pair));
+    assert_eq!(Vec::from_iter(got), Vec::from_iter(expected));
     Ok(())
 }
 
