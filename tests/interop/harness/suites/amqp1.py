@@ -48,7 +48,7 @@ def amqp1(rabbitmq: Path | None = None) -> Suite:
         files = map(str, sorted(INTEROP.glob("project/test_amqp1*.py")))
         return run_pytest(context, ["-p", "amqp1_fixtures", *files], env, test_timeout_s=300)
 
-    return Suite("amqp1", "amqp1", test_count=177, timeout_s=900, prepare=prepare, run=run)
+    return Suite("amqp1", "amqp1", test_count=178, timeout_s=900, prepare=prepare, run=run)
 
 
 def proton() -> Path:

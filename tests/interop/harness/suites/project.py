@@ -65,7 +65,7 @@ OPENAPI = _suite("openapi", 2)
 PAGES = _suite("pages", 6, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
 MIGRATE = _suite(
     "migrate",
-    64,
+    66,
     download=lambda: (rabbitmq.install(), rabbitmq.install_from_debian()),
     timeout_s=1800,
     needs_proton=True,
