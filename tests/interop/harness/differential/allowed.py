@@ -119,7 +119,8 @@ ALLOWED = (
     Row(
         "Dead letters",
         "A dead letter waits in its queue while one of its targets is full, while its exchange is missing, "
-        "or while it has no route. One that would go round in a cycle stays in the dead set, unless it has "
+        "or while it has no route. If the queue then loses that exchange, the letter stays in the dead set, "
+        "and a delete of the queue counts it. One that would go round in a cycle stays in the dead set, unless it has "
         "expired or was evicted, and its own queue is its only target.<br>If dead letters and other "
         "messages reach a queue at the same time, their order may differ from RabbitMQ's. A length limit may "
         "then drop another message.<br>Two rules are those of RabbitMQ 3: the broker adds to an `x-death` "
@@ -129,6 +130,7 @@ ALLOWED = (
         [
             matchers.dead_letter_waits,
             matchers.dead_letter_is_kept,
+            matchers.kept_dead_letter_is_deleted,
             matchers.dead_letters_in_other_order,
             matchers.other_dead_letter_dropped,
         ],

@@ -220,6 +220,17 @@ def dead_letter_is_kept(case: Difference) -> bool:
     return _has_dead_letter_exchange(case) and (is_not_empty or arrives)
 
 
+def kept_dead_letter_is_deleted(case: Difference) -> bool:
+    """A delete counts the letters that stay in the dead set since a policy has taken their exchange away."""
+    policies = ["x-dead-letter-exchange" in step.arguments for step in case.steps("policy.set")]
+    has_lost_exchange = any(policies) and not all(policies[policies.index(True) :])
+    counts_more = all(
+        path[1] == "queue.delete-ok" and case.ours.get(path, 0) > case.theirs.get(path, 0)
+        for path in case.paths
+    )
+    return has_lost_exchange and counts_more
+
+
 def condition_of_stream_delete(case: Difference) -> bool:
     is_conditional = bool(case.step.fields.get("if_empty") or case.step.fields.get("if_unused"))
     is_refused = case.step.method == "queue.delete" and case.errors == [None, 406]
