@@ -183,7 +183,8 @@ impl Mixed {
             me.settle(&mut held, Settlement::of(SettleKind::Extend)).await;
         }
         match self.decide(me, rng) {
-            SettleKind::Ack if self.uses(Feature::Transactions, 0.3, rng) => {
+            // A refused transaction leaves its lease to expire, which may take longer than the queues have to come to rest.
+            SettleKind::Ack if !self.is_winding_down() && self.uses(Feature::Transactions, 0.3, rng) => {
                 let result = [self.letter(me, true, rng)];
                 me.ack_and_publish(&mut held, RESULTS, &result).await;
             }

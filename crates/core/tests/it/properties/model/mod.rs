@@ -1269,7 +1269,7 @@ impl Model {
                 self.dead_letter(i, DeadReason::Rejected, &[]);
             }
             Verdict::Annotate(new) => {
-                shortened.extend(self.messages[i].annotate(new).then_some(settlement.token))
+                shortened.extend(self.messages[i].annotate(new).then_some(settlement.token));
             }
             Verdict::Extend { lease } => {
                 let q = self.by_id(queue);
