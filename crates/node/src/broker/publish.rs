@@ -202,7 +202,7 @@ impl Broker {
     }
 }
 
-pub(crate) fn goes_to_shard(groups: &RaftGroups, publish: &Publish) -> bool {
+fn goes_to_shard(groups: &RaftGroups, publish: &Publish) -> bool {
     groups.is_target_placed(&publish.target, publish.first_key())
 }
 

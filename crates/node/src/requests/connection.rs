@@ -10,6 +10,7 @@ use quorate_core::ids::{QueueName, ShardId};
 
 use super::{InOutage, Requester};
 use crate::common::error::BrokerError;
+use crate::common::publication::Publish;
 use crate::groups::{Pending, Publisher, Routing, SHARD_WITHIN, Sender};
 use crate::shard::{forward, liveness};
 
@@ -28,6 +29,22 @@ impl Requester {
 
     pub(crate) fn has_placements(&self) -> bool {
         self.groups().has_placements()
+    }
+
+    pub(crate) fn is_target_placed(&self, publish: &Publish) -> bool {
+        self.groups()
+            .is_target_placed(&publish.target, publish.first_key())
+    }
+
+    /// Whether a partition of a queue has a message that is deferred under this token, or does not answer.
+    pub(crate) async fn may_have_deferred(&self, queue: &QueueName, token: &Bytes) -> bool {
+        for shard in self.groups().groups_of(queue).await.iter() {
+            let found = self.query_has_deferred(*shard, queue.clone(), token.clone());
+            if !matches!(found.await, Ok(false)) {
+                return true;
+            }
+        }
+        false
     }
 
     pub(crate) async fn wait_for_move(&self, id: u64) -> Result<(), BrokerError> {

@@ -3,7 +3,7 @@
 use futures_util::future::BoxFuture;
 
 use super::{Availability, Connection};
-use crate::broker::publish::{goes_to_shard, published};
+use crate::broker::publish::published;
 use crate::common::error::BrokerError;
 use crate::common::position::Answered;
 use crate::common::publication::{Publish, Published};
@@ -24,7 +24,7 @@ impl Connection {
             .sum();
         bytes <= BODY_BYTES_MAX
             && *self.availability().borrow() == Availability::Open
-            && !goes_to_shard(self.requester.groups(), publish)
+            && !self.requester.is_target_placed(publish)
     }
 
     /// Submits a publish behind the earlier ones, and returns the future of its answer.

@@ -199,15 +199,7 @@ impl Connection {
 
     /// Whether [`get_deferred`](Self::get_deferred) would find another message, after it has found one. True if that is unknown.
     pub async fn may_have_deferred(&self, queue: &QueueName, token: &Bytes) -> bool {
-        for shard in self.requester.groups().groups_of(queue).await.iter() {
-            let found = self
-                .requester
-                .query_has_deferred(*shard, queue.clone(), token.clone());
-            if !matches!(found.await, Ok(false)) {
-                return true;
-            }
-        }
-        false
+        self.requester.may_have_deferred(queue, token).await
     }
 
     /// Whether a consumer is the single active one of its queue. None if the queue is placed, because its shard decides that.
