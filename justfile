@@ -162,6 +162,15 @@ message-cost *ARGS:
     . tests/interop/venv.sh >&2
     exec python -u -m harness.message_cost {{ARGS}}
 
+# Compares the CPU time of a message through each interface and feature with the plain path; see `--help`
+path-cost *ARGS:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    [ "${QUORATE_BIN:-}" ] || cargo build --release
+    export QUORATE_BIN=${QUORATE_BIN:-${CARGO_TARGET_DIR:-target}/release/quorate}
+    . tests/interop/venv.sh >&2
+    exec python -u -m harness.path_cost {{ARGS}}
+
 # Simulates CUTS power losses on each log engine, discarding unsynced writes, in release mode
 power-loss CUTS="5000" *ARGS:
     QUORATE_POWER_LOSS_CUTS={{CUTS}} cargo test --release -p quorate-storage --test power_loss {{ARGS}}
