@@ -45,7 +45,7 @@ async fn publishes_share_commits_and_keep_their_order_around_a_refused_one() -> 
         let requests = (0..100).map(|number| publish(if number == 50 { "missing" } else { "jobs" }, number));
         let mut answers = nodes.websocket(node).await?.ask_together(requests).await?;
         assert_eq!(answers.remove(50)["problem"]["reason"], "QUEUE_NOT_FOUND");
-        let index = |answer: &Value| answer["result"]["position"]["log_index"].as_u64().unwrap();
+        let index = |answer: &Value| answer["result"]["log_index"].as_u64().unwrap();
         let indexes = Vec::from_iter(answers.iter().map(index));
         assert!(indexes.is_sorted() && indexes.array_windows().any(|[one, next]| one == next));
 

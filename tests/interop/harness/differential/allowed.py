@@ -120,13 +120,13 @@ ALLOWED = (
         "Dead letters",
         "A dead letter waits in its queue while one of its targets is full, while its exchange is missing, "
         "or while it has no route. If the queue then loses that exchange, the letter stays in the dead set, "
-        "and a delete of the queue counts it. One that would go round in a cycle stays in the dead set, unless it has "
-        "expired or was evicted, and its own queue is its only target.<br>If dead letters and other "
-        "messages reach a queue at the same time, their order may differ from RabbitMQ's. A length limit may "
-        "then drop another message.<br>Two rules are those of RabbitMQ 3: the broker adds to an `x-death` "
-        "header that the publisher has set, and `x-dead-letter-routing-key` removes `CC`.<br>RabbitMQ takes "
-        "a key that is also in `BCC` out of its place in the `routing-keys` of `x-death`, and Quorate does "
-        "not.",
+        "and a delete of the queue counts it. One that would go round in a cycle stays in the dead set, "
+        "unless it has expired or was evicted, and its own queue is its only target.<br>If dead letters and "
+        "other messages reach a queue at the same time, their order may differ from RabbitMQ's. A length "
+        "limit may then drop another message.<br>Two rules are those of RabbitMQ 3: the broker adds to an "
+        "`x-death` header that the publisher has set, and `x-dead-letter-routing-key` removes "
+        "`CC`.<br>RabbitMQ takes a key that is also in `BCC` out of its place in the `routing-keys` of "
+        "`x-death`, and Quorate does not.",
         [
             matchers.dead_letter_waits,
             matchers.dead_letter_is_kept,
