@@ -8,6 +8,7 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
+//! | `calls` | publishes that share commits, and fail as single calls do |
 //! | `consumers` | the connection's consumers, over its [session](crate::services::session) |
 //! | `expiry` | a connection whose token expires or is renewed |
 //! | `logins` | the logins of a socket whose requests carry their own credentials |
