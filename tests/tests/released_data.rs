@@ -43,18 +43,18 @@ async fn a_sled_directory_of_version_2_opens_with_its_users_and_amqp_messages() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sled_directory_is_raised_to_format_7_and_takes_bodies_of_every_size() -> Result<()> {
+async fn a_sled_directory_is_raised_to_format_8_and_takes_bodies_of_every_size() -> Result<()> {
     let sample = Sample::named("format-6/sled")?;
     sample.unpack("data.tar.gz", 0)?;
     let mut cluster = AmqpCluster::of(sample.builder(), 1).await?;
     let identity = cluster.nodes.node_dir(0).join("IDENTITY");
     let has_format = |line: &str| fs::read_to_string(&identity).is_ok_and(|text| text.contains(line));
-    // Format 7 keeps the first under its key, the second in a slot, and the third in a file.
+    // The first two stay in sled, and the third lies beside it.
     let bodies = [100, 10_000, 1_000_000].map(|len| "7".repeat(len));
 
     program::run(&cluster.nodes, &["queue", "declare", "sizes"])?.exits(0)?;
-    let is_raised = async || has_format("format 7\n").then_some(());
-    cluster.nodes.wait_until("format 7", is_raised).await?;
+    let is_raised = async || has_format("format 8\n").then_some(());
+    cluster.nodes.wait_until("format 8", is_raised).await?;
     let (_connection, channel) = cluster.channel(0).await?;
     for body in &bodies {
         amqp::publish(&channel, "sizes", body, table([])).await?;

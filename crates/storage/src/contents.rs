@@ -1,7 +1,7 @@
 //! Storage for message contents that outlive their log entry.
 //!
 //! A content is first stored in its log entry. When a snapshot covers that entry and the message is still live, the
-//! content is copied here, so that the log can be purged. Its *id* is the entry's index and its number within the
+//! content is copied here, or its file is linked (see `linked_segments`), so that the log can be purged. Its *id* is the entry's index and its number within the
 //! entry.
 //!
 //! # Volumes
@@ -36,28 +36,28 @@ mod linked_segments;
 mod list;
 mod live_bytes;
 mod progress;
-mod run;
+pub(crate) mod run;
 mod volume;
 mod volume_cache;
 mod volume_set;
+pub(crate) mod walk;
 
-use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use self::linked_segments::LogFiles;
 use self::live_bytes::{LiveBytes, OwnRanges, id_of};
 pub use self::progress::TransferProgress;
 use self::run::Packer;
-#[cfg(feature = "simulation")]
-pub(crate) use self::volume::PARTS;
 pub(crate) use self::volume::sealed_data;
-use self::volume::{Cursor, Found, Volume};
+use self::volume::{Cursor, Volume};
 use self::volume_cache::VolumeCache;
 use self::volume_set::VolumeSet;
+use self::walk::Found;
 use crate::backend::Backend;
 use crate::data_dir::DirLock;
 use crate::error::{OpenError, StorageError};
@@ -67,7 +67,7 @@ use crate::throttle::Throttle;
 use crate::{Log, Options};
 
 /// Index of the log entry, and number within it.
-type Id = (u64, u32);
+pub(crate) type Id = (u64, u32);
 
 /// The index, the number and the length of a live content.
 pub type LiveContent = (u64, u32, u32);
@@ -280,23 +280,17 @@ impl Contents {
     }
 
     /// Hard-links finished log segments that are at least half live as volumes, instead of copying their contents.
-    /// `live` has the ids of the log's live contents in ascending order, and `bytes` their total size per entry. All of
-    /// them must be durable. Returns the ids in other segments, which the caller must still copy.
+    /// `live` has the log's live contents in ascending order, which must be durable. Returns those that the caller must still copy.
     ///
-    /// Links nothing if the log is in sled, if [`Options::split`] is unset, or if the file system has no hard links.
-    pub fn keep<'a>(
-        &self,
-        log: &Log,
-        live: &'a [(u64, u32)],
-        bytes: &BTreeMap<u64, u64>,
-    ) -> Result<Cow<'a, [(u64, u32)]>, StorageError> {
+    /// Links nothing if [`Options::split`] is unset, or if the file system has no hard links.
+    pub fn keep(&self, log: &Log, live: &[LiveContent]) -> Result<Vec<LiveContent>, StorageError> {
         let inner = &self.inner;
         if inner.volume_cache.split.is_none() {
             return Ok(live.into());
         }
         let _writing = inner.writing.lock();
-        let log = log.engine();
-        let (linked, others) = linked_segments::divide(log, live, bytes)?;
+        let files = LogFiles::of(log);
+        let (linked, others) = files.divide(live)?;
         if linked.is_empty() {
             return Ok(others);
         }
@@ -307,7 +301,8 @@ impl Contents {
             for linked in &linked {
                 number += 1;
                 let path = list::path_of(&inner.dir, number);
-                let Some(volume) = Volume::keep(&inner.volume_cache, path, number, log, linked)? else {
+                let Some(volume) = Volume::keep(&inner.volume_cache, path, number, files.engine(), linked)?
+                else {
                     kept.iter().for_each(Volume::remove_when_dropped);
                     return Ok(live.into());
                 };
@@ -336,7 +331,8 @@ impl Contents {
                 self.put(&volume, &mut packer)?;
                 volume = self.begin()?;
             }
-            packer.add(content.id(), &content.bytes)?;
+            // The packer keeps a long content, and a slice would keep its whole entry in memory.
+            packer.add(content.id(), &Bytes::copy_from_slice(&content.bytes))?;
             total += content.bytes.len() as u64;
             if packer.bytes() >= FLUSH_EVERY {
                 self.put(&volume, &mut packer)?;
@@ -646,7 +642,7 @@ impl MergeIter {
                 .waiting
                 .pop_if(|(lowest, _)| least.is_none_or(|least| *lowest <= least))
             {
-                self.cursors.push(Cursor::new(volume, self.from)?);
+                self.cursors.push(Cursor::new(volume, self.from));
                 continue;
             }
             let Some(least) = least else { return Ok(None) };

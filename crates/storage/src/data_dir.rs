@@ -14,8 +14,15 @@
 //! ```
 //!
 //! Format 5 has no `engine` line and means the segments engine. Directories of that engine are also created in format
-//! 5, so that a release that reads only format 5 can open them. Format 7 differs from 6 in that its log may hold
-//! [references](crate::engine::indirect).
+//! 5, so that a release that reads only format 5 can open them. The formats of sled differ in what the log may hold:
+//!
+//! | format | the log may hold |
+//! |---|---|
+//! | 6 | chunks under their own keys |
+//! | 7 | also [references](crate::engine::indirect) to chunks |
+//! | 8 | also [abridged](crate::log::bodies) entries |
+//!
+//! A directory is created in format 7, which the last release opens, and is [raised](crate::Store::raise_format) to 8.
 
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -27,8 +34,10 @@ use crate::error::{OpenError, StorageError};
 use crate::{LogEngine, files};
 
 /// The newest format that this program reads.
-pub(crate) const FORMAT: u32 = 7;
-/// The first format with a log in sled, and the only one without references.
+pub(crate) const FORMAT: u32 = 8;
+/// The format of a new directory with a log in sled.
+pub(crate) const FORMAT_CREATED: u32 = 7;
+/// The first format with a log in sled, and the only one without `data/bodies`.
 pub(crate) const FORMAT_SLED: u32 = 6;
 /// The oldest format that this program reads. No release wrote earlier ones: formats 1 to 3 store the log or contents
 /// differently, and a log of format 4 was applied under other rules.
@@ -53,7 +62,7 @@ pub(crate) struct Paths {
     /// The two names that a rewrite of the log uses: see `sled_log`.
     pub(crate) log_new: PathBuf,
     pub(crate) log_old: PathBuf,
-    /// The large bodies of a log in sled.
+    /// The bodies of a log in sled.
     pub(crate) bodies: PathBuf,
     pub(crate) contents: PathBuf,
     pub(crate) contents_flush_marker: PathBuf,
@@ -154,11 +163,16 @@ fn lock(paths: &Paths) -> Result<Flock<fs::File>, OpenError> {
     })
 }
 
-/// Writes `IDENTITY`, which completes the creation of a data directory.
-pub(crate) fn write_identity(path: &Path, node: u64, engine: LogEngine) -> Result<(), StorageError> {
+/// Writes `IDENTITY`, which completes the creation of a data directory or raises its format. `format` is that of sled.
+pub(crate) fn write_identity(
+    path: &Path,
+    node: u64,
+    engine: LogEngine,
+    format: u32,
+) -> Result<(), StorageError> {
     let text = match engine {
         LogEngine::Segments => identity_text(FORMAT_SEGMENTS, node, None),
-        LogEngine::Sled => identity_text(FORMAT, node, Some(engine.name())),
+        LogEngine::Sled => identity_text(format, node, Some(engine.name())),
     };
     files::replace(path, text.as_bytes())
 }
@@ -228,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_are_format_5_and_sled_is_format_7() {
+    fn segments_are_created_in_format_5_and_sled_in_format_7() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("IDENTITY");
         for (engine, lines, format) in [
@@ -243,7 +257,7 @@ mod tests {
                 7,
             ),
         ] {
-            write_identity(&path, 77, engine).unwrap();
+            write_identity(&path, 77, engine, FORMAT_CREATED).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), format!("{TITLE}\n{lines}\n"));
             assert_eq!(read_identity(&path).unwrap(), (77, engine, format));
         }
@@ -253,7 +267,7 @@ mod tests {
     fn identity_comes_back_and_damage_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("IDENTITY");
-        write_identity(&path, 77, LogEngine::Sled).unwrap();
+        write_identity(&path, 77, LogEngine::Sled, FORMAT).unwrap();
         assert_eq!(read_identity(&path).unwrap(), (77, LogEngine::Sled, FORMAT));
         let text = fs::read(&path).unwrap();
         for bit in 0..text.len() * 8 {
@@ -267,12 +281,12 @@ mod tests {
         }
         fs::write(&path, &text[..text.len() / 2]).unwrap();
         assert_matches!(read_identity(&path), Err(OpenError::Damaged { .. }));
-        fs::write(&path, identity_text(8, 77, None)).unwrap();
+        fs::write(&path, identity_text(9, 77, None)).unwrap();
         assert_matches!(
             read_identity(&path),
             Err(OpenError::NewerFormat {
-                found: 8,
-                known: 7,
+                found: 9,
+                known: 8,
                 ..
             })
         );

@@ -9,8 +9,8 @@
 //! 3. A write is visible to every reader when it returns.
 //!
 //! There are three engines. [`sled`] holds snapshot images and, by default, the log. [`segments`] holds the
-//! volumes of contents and, optionally, the log. `memory` is a model for tests and simulations that can crash at any
-//! write. All pass the tests in `suite`. [`indirect`] is a layer over sled for the log.
+//! volumes of contents, the bodies of a log in sled and, optionally, the whole log. `memory` is a model for tests and simulations that can crash at any
+//! write. All pass the tests in `suite`. [`indirect`] is a layer over sled that reads a log of directory format 7.
 
 use std::path::Path;
 
@@ -62,18 +62,14 @@ pub(crate) struct ValuePlace {
 
 /// A set of ordered, crash-safe maps. The module documentation states its three guarantees.
 pub(crate) trait Engine: Send + Sync + 'static {
-    /// Writes one value of at most [`VALUE_LEN_MAX`] bytes, or [more](Self::chunk_bytes_max) in the log's space.
+    /// Writes one value of at most [`VALUE_LEN_MAX`] bytes.
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
-    /// Writes `head` and `rest` as one value. An engine may take a long `rest` without a copy.
-    fn put_with_head(&self, space: Space, key: &[u8], head: &[u8], rest: &[u8]) -> Result<(), StorageError> {
-        match rest {
-            [] => self.put(space, key, head),
-            _ => self.put(space, key, &[head, rest].concat()),
+    /// Writes `head` and `rest` as one value. An engine may keep `rest` until the next flush, instead of copying it.
+    fn put_with_head(&self, space: Space, key: &[u8], head: &[u8], rest: Bytes) -> Result<(), StorageError> {
+        match rest.is_empty() {
+            true => self.put(space, key, head),
+            false => self.put(space, key, &[head, &rest].concat()),
         }
-    }
-    /// The longest value that the log's space takes. `is_large_bodies`: the value holds nothing else.
-    fn chunk_bytes_max(&self, _is_large_bodies: bool) -> usize {
-        VALUE_LEN_MAX
     }
     /// Writes values in ascending key order, more cheaply than one by one. After a crash, any new key may be present
     /// with an empty value, regardless of which other keys survived.

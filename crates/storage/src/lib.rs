@@ -12,9 +12,9 @@
 //!
 //! | | sled | segments |
 //! |---|---|---|
-//! | format of the directory | 7, or 6 until [`Store::raise_format`] | 5 |
-//! | space of purged entries | reused; freed at the next open | freed file by file |
-//! | contents that outlive their entry | copied to a volume | stay in their file, if most of it is live |
+//! | format of the directory | 8, or 6 or 7 until [`Store::raise_format`] | 5 |
+//! | contents of a large group commit | in segment files beside the database | in their entries |
+//! | space of purged entries | reused, and freed at the next open; that of the files is freed file by file | freed file by file |
 //!
 //! # Guarantees
 //!
@@ -37,7 +37,7 @@
 //! progress-contents flush marker of the contents
 //! data/log/         Raft log and meta, in sled or in segments          (see engine, meta, chunk)
 //! data/log.new/     only while a log in sled is rewritten; log.old too (see sled_log)
-//! data/bodies/      large bodies of a log in sled                      (see engine::indirect)
+//! data/bodies/      contents of the entries of a log in sled           (see log::bodies)
 //! data/contents/N/  one segment per volume of message contents         (see contents)
 //! data/contents/VOLUMES  the list of volumes
 //! data/snap/N/      one database per image                             (see snapshots)
@@ -65,7 +65,7 @@
 //!
 //! # Limits
 //!
-//! Plan disk space for the peak size of the retained log (2.5 times that with sled), the queued messages, and two
+//! Plan disk space for the peak size of the retained log (up to 2.5 times that with sled), the queued messages, and two
 //! images at twice their size. A full disk stops the node, and it cannot restart until space is free. Use a local ext4
 //! or xfs on a disk that honours flushes.
 //!

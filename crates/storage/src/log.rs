@@ -1,8 +1,11 @@
 //! The Raft log: entries, vote, committed point and purge marker.
 
+pub(crate) mod bodies;
 mod entries;
+mod flusher;
 mod partial;
 mod recover;
+mod removal;
 mod sizes;
 mod state;
 mod stats;
@@ -23,7 +26,9 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use quorate_mutants::mutant;
 
+use self::bodies::Bodies;
 pub(crate) use self::entries::{Entries, chunk_of};
+use self::flusher::Flusher;
 pub use self::partial::PartialEntry;
 pub(crate) use self::recover::Recovered;
 use self::state::{Closing, Command, Marker, State};
@@ -72,11 +77,12 @@ impl Record {
     }
 
     /// A range of the entry, as its parts in `head` and in `bytes`.
-    pub(crate) fn pieces(&self, Range { start, end }: Range<usize>) -> (&[u8], &[u8]) {
+    pub(crate) fn pieces(&self, Range { start, end }: Range<usize>) -> (&[u8], Bytes) {
         let split = self.head.len();
         (
             &self.head[start.min(split)..end.min(split)],
-            &self.bytes[start.saturating_sub(split)..end.saturating_sub(split)],
+            self.bytes
+                .slice(start.saturating_sub(split)..end.saturating_sub(split)),
         )
     }
 }
@@ -100,8 +106,17 @@ pub struct Log {
 
 struct Inner {
     driver: Driver,
-    engine: Arc<dyn Engine>,
+    databases: Databases,
     shared: Arc<Shared>,
+}
+
+/// Where a log is stored.
+#[derive(Clone)]
+pub(crate) struct Databases {
+    /// Has every entry, and the metadata.
+    pub(crate) engine: Arc<dyn Engine>,
+    /// The segments engine has none, because it writes a value only once.
+    pub(crate) bodies: Option<Arc<Bodies>>,
 }
 
 /// How the log's writer is to be driven.
@@ -135,7 +150,7 @@ struct Shared {
 impl Log {
     /// Starts the writer over a recovered log.
     pub(crate) fn start(
-        engine: Arc<dyn Engine>,
+        databases: Databases,
         recovered: Recovered,
         flush_marker: Option<Box<dyn FlushMarker>>,
         failure: Arc<Failure>,
@@ -145,6 +160,7 @@ impl Log {
     ) -> Result<Log, StorageError> {
         let sequence = recovered.sequence;
         let purging = recovered.purged_index();
+        let committed = recovered.committed.clone();
         let shared = Arc::new(Shared {
             state: Mutex::new(State::new(recovered)),
             wake: Condvar::new(),
@@ -153,8 +169,13 @@ impl Log {
             options,
             _dir_lock: dir_lock,
         });
-        let writer = Writer {
-            engine: Arc::clone(&engine),
+        let Databases { engine, bodies } = databases.clone();
+        let mut writer = Writer {
+            engine,
+            bodies,
+            flusher: None,
+            has_unflushed_bodies: false,
+            committed,
             flush_marker,
             sequence,
             purging,
@@ -164,6 +185,7 @@ impl Log {
         };
         let driver = match pace {
             Pace::Thread => {
+                writer.flusher = writer.bodies.clone().map(Flusher::start).transpose()?;
                 let thread = std::thread::Builder::new()
                     .name("storage-log".into())
                     .spawn(move || writer.run())
@@ -179,7 +201,7 @@ impl Log {
         Ok(Log {
             inner: Arc::new(Inner {
                 driver,
-                engine,
+                databases,
                 shared,
             }),
         })
@@ -329,11 +351,12 @@ impl Log {
         bytes_left: &mut usize,
         records: &mut Vec<Record>,
     ) -> Result<(), StorageError> {
-        let mut entries = Entries::from(&*self.inner.engine, from)?;
+        let mut entries = Entries::from(self.engine(), from)?;
         for index in from..to {
-            let record = entries.next().transpose()?.ok_or_else(|| {
+            let entry = entries.next().transpose()?.ok_or_else(|| {
                 StorageError::corrupt(format!("the log ends before entry {index}, which it should hold"))
             })?;
+            let record = Bodies::restore(self.bodies(), entry)?;
             if !tail::take(bytes_left, record.entry_len(), records.is_empty()) {
                 break;
             }
@@ -414,7 +437,11 @@ impl Log {
 
     /// The log's storage engine.
     pub(crate) fn engine(&self) -> &dyn Engine {
-        &*self.inner.engine
+        &*self.inner.databases.engine
+    }
+
+    pub(crate) fn bodies(&self) -> Option<&Bodies> {
+        self.inner.databases.bodies.as_deref()
     }
 
     /// The options that the store was opened with.

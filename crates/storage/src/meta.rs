@@ -9,6 +9,7 @@
 //! node               u64 LE node id, u64 LE incarnation
 //! cluster            16 bytes, once this node belongs to a cluster
 //! sequence           u64 LE, grows by one with each group commit
+//! unconfirmed        u64 LE sequence, u64 LE index, and 1 and `committed` if there was one (see `log::bodies`)
 //! ```
 //!
 //! Each value is stored as `u8 format = 1, u32 LE crc32 of key and payload, payload`.
@@ -42,6 +43,7 @@ pub(crate) enum MetaKey {
     Node,
     Cluster,
     Sequence,
+    Unconfirmed,
 }
 
 impl MetaKey {
@@ -54,6 +56,7 @@ impl MetaKey {
             MetaKey::Node => "node",
             MetaKey::Cluster => "cluster",
             MetaKey::Sequence => "sequence",
+            MetaKey::Unconfirmed => "unconfirmed",
         }
     }
 }

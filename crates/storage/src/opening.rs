@@ -10,12 +10,11 @@ use crate::backend::{Backend, Files};
 use crate::contents::OpenVolumes;
 use crate::data_dir::{self, DirLock, Found, Paths};
 use crate::engine::Engine;
-use crate::engine::indirect::Indirect;
 use crate::engine::segments::{self, RecoveryMode, Segments};
 use crate::engine::sled;
 use crate::error::{OpenError, StorageError};
 use crate::flush_marker::{FlushMarker, MarkerFile};
-use crate::log::{Pace, Recovered};
+use crate::log::{Databases, Pace, Recovered};
 use crate::meta::{self, MetaKey};
 use crate::snapshots::{self, SnapshotInfo};
 use crate::{Identity, LogEngine, Options, files, hook, sled_log};
@@ -26,9 +25,7 @@ pub(crate) struct Opened {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) identity: Identity,
     pub(crate) log_engine: LogEngine,
-    pub(crate) log: Arc<dyn Engine>,
-    /// The same, if it is in sled.
-    pub(crate) sled_log: Option<Arc<Indirect>>,
+    pub(crate) log: Databases,
     pub(crate) recovered: Recovered,
     pub(crate) flush_marker: Box<dyn FlushMarker>,
     /// How the log's writer is driven.
@@ -55,20 +52,20 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
         Found::Nothing => (
             create(&paths, &backend, wanted, options)?,
             wanted,
-            data_dir::FORMAT,
+            data_dir::FORMAT_CREATED,
         ),
     };
 
     let (reached, contents_reached) = look_around(&paths, &*backend)?;
     let contents = OpenVolumes::open(&backend, &paths.contents, node, contents_reached, options)?;
     // As late as possible, because sled writes to a database while it opens it.
-    let open_sled = || sled_log::open(&paths, format > data_dir::FORMAT_SLED, options).map(Arc::new);
-    let mut sled_log = (log_engine == LogEngine::Sled).then(open_sled).transpose()?;
-    let mut log: Arc<dyn Engine> = match &sled_log {
-        Some(log) => log.clone(),
-        None => Arc::new(open_segments(&paths, options)?),
+    let open_sled = || sled_log::open(&paths, format, options);
+    let sled_log = (log_engine == LogEngine::Sled).then(open_sled).transpose()?;
+    let mut log = match &sled_log {
+        Some(log) => log.databases(),
+        None => open_segments(&paths, options)?,
     };
-    let (recovered, recovered_meta, image) = check_log(&paths, &*log, node, reached, options)?;
+    let (recovered, recovered_meta, image) = check_log(&paths, &log, node, reached, options)?;
     if let Some(image) = &image {
         sled::inspect(&snapshots::path_of(&paths.images, image))?;
     }
@@ -80,12 +77,10 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     }
     clean_up(&paths)?;
     contents.clean_up()?;
-    let identity = begin_run(&*log, &recovered, &recovered_meta, created)?;
+    let identity = begin_run(&log, &recovered, &recovered_meta, created)?;
     if let Some(sled) = sled_log {
         drop(log);
-        let sled = sled_log::shrink(sled, &paths, &recovered, options)?;
-        sled.release_orphans()?;
-        (log, sled_log) = (sled.clone(), Some(sled));
+        log = sled.shrink(&paths, &recovered, options)?.databases();
     }
     report_engine(dir, log_engine, options.log_engine);
     let flush_marker = Box::new(MarkerFile::open(&paths.flush_marker, recovered.sequence)?);
@@ -96,7 +91,6 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
         identity,
         log_engine,
         log,
-        sled_log,
         recovered,
         flush_marker,
         pace: Pace::Thread,
@@ -107,16 +101,20 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     })
 }
 
-fn open_segments(paths: &Paths, options: &Options) -> Result<Segments, OpenError> {
+fn open_segments(paths: &Paths, options: &Options) -> Result<Databases, OpenError> {
     if !files::is_dir(&paths.log)? {
         return Err(OpenError::damaged(&paths.log, "it is missing"));
     }
-    Segments::open(
+    let segments = Segments::open(
         &paths.log,
         meta::SPACES,
         options.log_segment_bytes,
         RecoveryMode::Disk,
-    )
+    )?;
+    Ok(Databases {
+        engine: Arc::new(segments),
+        bodies: None,
+    })
 }
 
 /// Logs the engine in use, and warns if the settings name the other.
@@ -134,7 +132,7 @@ fn report_engine(dir: &Path, engine: LogEngine, wanted: Option<LogEngine>) {
 
 /// Repairs a torn entry, and durably records the next incarnation in the checked log database.
 pub(crate) fn begin_run(
-    log: &dyn Engine,
+    Databases { engine, bodies }: &Databases,
     recovered: &Recovered,
     recovered_meta: &RecoveredMeta,
     created: bool,
@@ -145,7 +143,8 @@ pub(crate) fn begin_run(
         incarnation: recovered_meta.incarnation + 1,
         created,
     };
-    recovered.repair(log)?;
+    let log = &**engine;
+    recovered.repair(log, bodies.as_deref())?;
     let payload = node_payload(identity.node_id, identity.incarnation);
     meta::put(log, MetaKey::Node, &payload)?;
     log.flush()?;
@@ -172,14 +171,16 @@ fn look_around(paths: &Paths, backend: &dyn Backend) -> Result<(u64, u64), OpenE
 /// Checks everything that the log database holds.
 pub(crate) fn check_log(
     paths: &Paths,
-    log: &dyn Engine,
+    Databases { engine, bodies }: &Databases,
     node: u64,
     reached: u64,
     options: &Options,
 ) -> Result<(Recovered, RecoveredMeta, Option<SnapshotInfo>), OpenError> {
     let damaged = |what: String| OpenError::damaged(&paths.log, what);
     let unreadable = |error| OpenError::unreadable(&paths.log, error);
-    let recovered = Recovered::read(log, options.tail_bytes).map_err(unreadable)?;
+    let log = &**engine;
+    let recovered =
+        Recovered::read(log, bodies.as_deref(), reached, options.tail_bytes).map_err(unreadable)?;
     let recovered_meta = RecoveredMeta::read(log).map_err(unreadable)?;
     let image = snapshots::read_pointer(log).map_err(unreadable)?;
     if recovered_meta.node != node {
@@ -230,7 +231,7 @@ fn create(
     MarkerFile::create(&paths.flush_marker)?;
     MarkerFile::create(&paths.contents_flush_marker)?;
     files::sync(&paths.dir)?;
-    data_dir::write_identity(&paths.identity, node, engine)?;
+    data_dir::write_identity(&paths.identity, node, engine, data_dir::FORMAT_CREATED)?;
     files::remove_file(&paths.creating)?;
     files::sync(&paths.dir)?;
     tracing::info!(dir = %paths.dir.display(), node = format!("{node:016x}"), "created a data directory");

@@ -49,7 +49,7 @@ pub struct Options {
     /// Bytes of flushed log entries cached in memory, so that followers and the state machine need no disk reads.
     /// Unflushed entries are kept even beyond this limit. Default 16 MiB.
     pub tail_bytes: u64,
-    /// Approximate size in bytes of a log file of the segments engine, or of large bodies. Files are freed or reused whole, so smaller ones
+    /// Approximate size in bytes of a log file of the segments engine, or of the bodies of a log in sled. Files are freed or reused whole, so smaller ones
     /// free space sooner. Default 16 MiB.
     pub log_segment_bytes: u64,
     /// A log in sled is rewritten at open if its file is more than this many bytes larger than twice its live entries.
@@ -61,10 +61,11 @@ pub struct Options {
     /// A new volume of contents is started once the newest holds this many bytes. Smaller volumes free space sooner and
     /// take less memory while open. Default 16 MiB.
     pub contents_volume_bytes: u64,
-    /// Finds the contents in a log entry. With it, the segments engine hard-links mostly live files instead of copying
-    /// their contents ([`Contents::keep`](crate::Contents::keep)), and sled stores large ones in files beside its own.
-    /// Default none.
+    /// Finds the contents in a log entry. With it, a log in sled stores them in files beside its database, and mostly live files are
+    /// hard-linked instead of copied ([`Contents::keep`](crate::Contents::keep)). Default none.
     pub split: Option<Split>,
+    /// A group commit with fewer bytes of entries keeps its contents in sled, and so flushes only one file. Default 32 KiB.
+    pub bodies_bytes_min: usize,
     /// Page cache of each open snapshot image. Default 4 MiB.
     pub snapshot_cache_bytes: u64,
     /// Write rate limit in bytes per second, applied separately to a snapshot and to
@@ -97,6 +98,7 @@ impl Default for Options {
             contents_cache_bytes: 64 << 20,
             contents_volume_bytes: 16 << 20,
             split: None,
+            bodies_bytes_min: 32 << 10,
             snapshot_cache_bytes: 4 << 20,
             snapshot_bytes_per_second: Some(60 << 20),
             group_bytes_max: 8 << 20,

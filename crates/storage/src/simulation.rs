@@ -1,7 +1,7 @@
 //! An in-memory disk, for simulating a whole cluster in one thread. Needs the feature `simulation`.
 //!
 //! [`Options::disk`](crate::Options::disk) opens a [`Store`](crate::Store) on a [`Disk`] instead of a directory. All
-//! code above the storage engine is the same: the log with its group commits, truncation and purge; contents; images
+//! code above the storage engine is the same: the log with its group commits, bodies, truncation and purge; contents; images
 //! and their pointer; and the flush markers that detect lost data. sled and the real files are not simulated, and the
 //! journal is off.
 //!
@@ -41,7 +41,8 @@ use crate::engine::memory::Memory;
 use crate::engine::{Engine, Space, SpaceIter, VALUE_LEN_MAX};
 use crate::error::{OpenError, StorageError};
 use crate::flush_marker::FlushMarker;
-use crate::log::{Pace, Recovered, Steps};
+use crate::log::bodies::Bodies;
+use crate::log::{Databases, Pace, Recovered, Steps};
 use crate::opening::{self, Opened};
 use crate::{Options, Record, meta};
 
@@ -307,7 +308,7 @@ impl Disk {
         let (under, space) = match region {
             Region::Log => (&paths.log, meta::LOG),
             Region::Meta => (&paths.log, meta::META),
-            Region::Contents => (&paths.contents, contents::PARTS),
+            Region::Contents => (&paths.contents, contents::run::PARTS),
             Region::Images => (&paths.images, Space(1)),
         };
         let mut state = self.state.lock();
@@ -352,11 +353,18 @@ impl Disk {
 
     /// Reads the flushed log, whether or not a store is open. Scans the whole log.
     pub fn durable_log(&self) -> Result<DurableLog, StorageError> {
-        let memory = self.state.lock().databases.get(&paths().log).cloned();
-        let Some(memory) = memory else {
+        let durable = |path: &PathBuf| {
+            self.state
+                .lock()
+                .databases
+                .get(path)
+                .map(|memory| memory.crash(0))
+        };
+        let Some(log) = durable(&paths().log) else {
             return Ok(DurableLog::default());
         };
-        Recovered::read(&memory.crash(0), u64::MAX).map(|found| DurableLog {
+        let bodies = durable(&paths().bodies).map(|files| Bodies::new(Arc::new(files)));
+        Recovered::read(&log, bodies.as_ref(), 0, u64::MAX).map(|found| DurableLog {
             vote: found.vote().cloned(),
             committed: found.committed().cloned(),
             purged: found.purged(),
@@ -374,12 +382,17 @@ impl Disk {
             generation: Arc::clone(&generation),
         });
         let found = self.state.lock().node;
-        let log = backend.open(&paths.log, &[], 0)?;
+        let bodies = Bodies::new(backend.open(&paths.bodies, &[], 0)?);
+        bodies.enable();
+        let log = Databases {
+            engine: backend.open(&paths.log, &[], 0)?,
+            bodies: Some(Arc::new(bodies)),
+        };
         let node = match found {
             Some(node) => node,
             None => {
                 let node = opening::random_id();
-                opening::create_log(&*log, node)?;
+                opening::create_log(&*log.engine, node)?;
                 OpenVolumes::create(&backend, &paths.contents, node)?;
                 self.state.lock().node = Some(node);
                 node
@@ -393,11 +406,11 @@ impl Disk {
                 .map_or(0, |marker| marker.last)
         };
         let (recovered, recovered_meta, image) =
-            opening::check_log(&paths, &*log, node, reached(&paths.flush_marker), options)?;
+            opening::check_log(&paths, &log, node, reached(&paths.flush_marker), options)?;
         let contents_reached = reached(&paths.contents_flush_marker);
         let contents = OpenVolumes::open(&backend, &paths.contents, node, contents_reached, options)?;
         contents.clean_up()?;
-        let identity = opening::begin_run(&*log, &recovered, &recovered_meta, found.is_none())?;
+        let identity = opening::begin_run(&log, &recovered, &recovered_meta, found.is_none())?;
         let open_marker = |path: &PathBuf, sequence: u64| {
             let marker = MarkerState {
                 durable: sequence,
@@ -422,7 +435,6 @@ impl Disk {
             // Like that engine, a simulated log gives its space back while it runs.
             log_engine: crate::LogEngine::Segments,
             log,
-            sled_log: None,
             recovered,
             pace: Pace::Steps(steps),
             image,

@@ -22,7 +22,8 @@ use crate::engine::segments::{RecoveryMode, Segments};
 use crate::engine::sled::{self, SledEngine};
 use crate::engine::{Engine, Pair, Space};
 use crate::error::{OpenError, StorageError};
-use crate::log::{Recovered, chunk_of};
+use crate::log::bodies::{self, Bodies};
+use crate::log::{Databases, Recovered, chunk_of};
 use crate::meta::{self, LOG, META, SLOTS};
 use crate::{LogEngine, Options, files};
 
@@ -34,6 +35,13 @@ const OVERHEAD: u64 = 2;
 const HEADROOM_BYTES: u64 = 16 << 20;
 /// Values that are copied together: at most 4 MiB.
 const COPY_BATCH: usize = 256;
+
+/// An open log in sled.
+pub(crate) struct SledLog {
+    db: Arc<Indirect>,
+    files: Arc<Segments>,
+    bodies: Arc<Bodies>,
+}
 
 /// Creates an empty log database.
 pub(crate) fn create(paths: &Paths, options: &Options) -> Result<SledEngine, OpenError> {
@@ -47,47 +55,47 @@ fn open_database(path: &Path) -> Result<SledEngine, OpenError> {
 
 fn create_bodies(paths: &Paths, options: &Options) -> Result<Segments, StorageError> {
     files::remove_dir(&paths.bodies)?;
-    Segments::create(&paths.bodies, 1, options.log_segment_bytes)
+    Segments::create(&paths.bodies, bodies::SPACES, options.log_segment_bytes)
 }
 
 /// Opens the log database of an existing directory. What can be checked without sled is checked before anything
-/// changes. `has_references` is false for format 6.
-pub(crate) fn open(paths: &Paths, has_references: bool, options: &Options) -> Result<Indirect, OpenError> {
+/// changes.
+pub(crate) fn open(paths: &Paths, format: u32, options: &Options) -> Result<SledLog, OpenError> {
     let interrupted = !files::exists(&paths.log)? && files::exists(&paths.log_old)?;
     sled::inspect(if interrupted { &paths.log_old } else { &paths.log })?;
-    if has_references && !files::is_dir(&paths.bodies)? {
-        return Err(OpenError::damaged(&paths.bodies, "it is missing"));
-    }
-    let open_bodies = || Segments::open(&paths.bodies, 1, options.log_segment_bytes, RecoveryMode::Disk);
-    let bodies = has_references.then(open_bodies).transpose()?;
+    let files = Arc::new(match format {
+        data_dir::FORMAT_SLED => create_bodies(paths, options)?,
+        _ if !files::is_dir(&paths.bodies)? => {
+            return Err(OpenError::damaged(&paths.bodies, "it is missing"));
+        }
+        _ => Segments::open(
+            &paths.bodies,
+            bodies::SPACES,
+            options.log_segment_bytes,
+            RecoveryMode::Disk,
+        )?,
+    });
     if interrupted {
         files::rename(&paths.log_old, &paths.log)?;
     }
-    let log = Indirect::new(Arc::new(open_database(&paths.log)?));
-    if let Some(bodies) = bodies {
-        log.enable(Arc::new(bodies))
-            .map_err(|error| OpenError::unreadable(&paths.log, error))?;
+    let bodies = Arc::new(Bodies::new(files.clone()));
+    if format == data_dir::FORMAT {
+        bodies.enable();
     }
-    Ok(log)
+    SledLog::open(paths, files, bodies)
 }
 
-/// Raises a directory of format 6 to format 7 while it is in use.
-pub(crate) fn raise_format(
-    log: &Indirect,
-    paths: &Paths,
-    node: u64,
-    options: &Options,
-) -> Result<(), StorageError> {
-    if log.is_enabled() {
-        return Ok(());
+/// Raises a directory to the newest format while it is in use.
+pub(crate) fn raise_format(bodies: &Bodies, paths: &Paths, node: u64) -> Result<(), StorageError> {
+    if !bodies.is_enabled() {
+        data_dir::write_identity(&paths.identity, node, LogEngine::Sled, data_dir::FORMAT)?;
+        tracing::info!(
+            format = data_dir::FORMAT,
+            "raised the format of the data directory"
+        );
+        bodies.enable();
     }
-    let bodies = create_bodies(paths, options)?;
-    data_dir::write_identity(&paths.identity, node, LogEngine::Sled)?;
-    tracing::info!(
-        format = data_dir::FORMAT,
-        "raised the format of the data directory"
-    );
-    log.enable(Arc::new(bodies))
+    Ok(())
 }
 
 /// Removes what a rewrite left beside the log. Must precede the first write to the log.
@@ -99,42 +107,56 @@ pub(crate) fn clean_up(paths: &Paths) -> Result<(), StorageError> {
     files::sync(&paths.data)
 }
 
-/// Rewrites the database if most of its file is unused, and returns the one to go on with. That is `log` itself if the
-/// copy cannot be made. `log` must be flushed, and be the only handle.
-pub(crate) fn shrink(
-    log: Arc<Indirect>,
-    paths: &Paths,
-    recovered: &Recovered,
-    options: &Options,
-) -> Result<Arc<Indirect>, OpenError> {
-    let (file_bytes, live_bytes) = (files::disk_bytes(&paths.log), recovered.live_bytes());
-    if file_bytes <= (OVERHEAD * live_bytes).saturating_add(options.log_unused_bytes_max) {
-        return Ok(log);
+impl SledLog {
+    fn open(paths: &Paths, files: Arc<Segments>, bodies: Arc<Bodies>) -> Result<Self, OpenError> {
+        let db = Arc::new(Indirect::new(Arc::new(open_database(&paths.log)?), files.clone()));
+        Ok(Self { db, files, bodies })
     }
-    let copied = require_space(&paths.data, OVERHEAD * live_bytes + HEADROOM_BYTES)
-        .map_err(OpenError::from)
-        .and_then(|()| copy(&log, &paths.log_new, recovered));
-    if let Err(error) = copied {
-        tracing::warn!(
-            file_bytes,
-            live_bytes,
-            "could not rewrite the log to free disk space; keeping the current file until the next start tries again: {error}"
+
+    pub(crate) fn databases(&self) -> Databases {
+        Databases {
+            engine: self.db.clone(),
+            bodies: Some(self.bodies.clone()),
+        }
+    }
+
+    /// Rewrites the database if most of its file is unused, and returns the one to go on with. That is the old one if the
+    /// copy cannot be made. The log must be flushed, and this must be its only handle.
+    pub(crate) fn shrink(
+        self,
+        paths: &Paths,
+        recovered: &Recovered,
+        options: &Options,
+    ) -> Result<Self, OpenError> {
+        self.db.remove_orphans()?;
+        let (file_bytes, live_bytes) = (files::disk_bytes(&paths.log), recovered.stored_bytes);
+        if file_bytes <= (OVERHEAD * live_bytes).saturating_add(options.log_unused_bytes_max) {
+            return Ok(self);
+        }
+        let copied = require_space(&paths.data, OVERHEAD * live_bytes + HEADROOM_BYTES)
+            .map_err(OpenError::from)
+            .and_then(|()| copy(&self.db, &paths.log_new, recovered));
+        if let Err(error) = copied {
+            tracing::warn!(
+                file_bytes,
+                live_bytes,
+                "could not rewrite the log to free disk space; keeping the current file until the next start tries again: {error}"
+            );
+            files::remove_dir(&paths.log_new)?;
+            return Ok(self);
+        }
+        drop(self.db);
+        files::rename(&paths.log, &paths.log_old)?;
+        files::rename(&paths.log_new, &paths.log)?;
+        let log = Self::open(paths, self.files, self.bodies)?;
+        clean_up(paths)?;
+        tracing::info!(
+            bytes_before = file_bytes,
+            bytes_after = files::disk_bytes(&paths.log),
+            "rewrote the log to free disk space"
         );
-        files::remove_dir(&paths.log_new)?;
-        return Ok(log);
+        Ok(log)
     }
-    let has_references = log.is_enabled();
-    drop(log);
-    files::rename(&paths.log, &paths.log_old)?;
-    files::rename(&paths.log_new, &paths.log)?;
-    let log = open(paths, has_references, options)?;
-    clean_up(paths)?;
-    tracing::info!(
-        bytes_before = file_bytes,
-        bytes_after = files::disk_bytes(&paths.log),
-        "rewrote the log to free disk space"
-    );
-    Ok(Arc::new(log))
 }
 
 /// Fails early where the copy would fill the disk, which would also stop other programs that write to it.

@@ -237,15 +237,18 @@ mod tests {
     use crate::Options;
     use crate::engine::memory::Memory;
     use crate::failure::Failure;
-    use crate::log::{Pace, Recovered};
+    use crate::log::{Databases, Pace, Recovered};
 
     #[test]
     fn an_image_whose_pointer_may_be_on_disk_is_not_removed() {
         let dir = tempfile::tempdir().unwrap();
         let engine = Arc::new(Memory::default());
-        let recovered = Recovered::read(&*engine, 0).unwrap();
+        let recovered = Recovered::read(&*engine, None, 0, 0).unwrap();
         let log = Log::start(
-            engine.clone(),
+            Databases {
+                engine: engine.clone(),
+                bodies: None,
+            },
             recovered,
             None,
             Arc::new(Failure::default()),

@@ -1,7 +1,7 @@
 //! The store: a node's open data directory.
 
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use crate::backend::Backend;
 use crate::contents::Contents;
 use crate::data_dir::Paths;
-use crate::engine::indirect::Indirect;
 use crate::error::{OpenError, StorageError};
 use crate::failure::Failure;
 use crate::files::{self, DiskSpace};
@@ -64,11 +63,8 @@ pub struct Store {
 struct Inner {
     identity: Mutex<Identity>,
     log_engine: LogEngine,
-    /// Weak, so that the database closes before the directory is unlocked.
-    sled_log: Option<Weak<Indirect>>,
     paths: Paths,
     backend: Arc<dyn Backend>,
-    options: Options,
 }
 
 impl Store {
@@ -98,12 +94,14 @@ impl Store {
         #[cfg(feature = "simulation")]
         if let Some(disk) = &options.disk {
             let opened = disk.open(&options)?;
-            // A simulation does not wait for real time.
             let options = Options {
+                // A simulation does not wait for real time.
                 snapshot_bytes_per_second: None,
+                // Its messages are small, and its crashes must meet both kinds of group commit.
+                bodies_bytes_min: 512,
                 ..options
             };
-            return Self::assemble(opened, Journal::off(&options), options);
+            return Self::assemble(opened, Journal::off(&options), &options);
         }
         let opened = opening::open(dir, &options)?;
         let journal = Journal::open_behind(
@@ -112,17 +110,17 @@ impl Store {
             opened.identity.node_id,
             &options,
         );
-        Self::assemble(opened, journal, options)
+        Self::assemble(opened, journal, &options)
     }
 
-    fn assemble(opened: Opened, journal: Journal, options: Options) -> Result<Store, OpenError> {
+    fn assemble(opened: Opened, journal: Journal, options: &Options) -> Result<Store, OpenError> {
         let paths = opened.paths;
         let failure = Arc::new(Failure::default());
         let contents = Contents::new(
             opened.contents,
             opened.contents_flush_marker,
             Arc::clone(&failure),
-            &options,
+            options,
             opened.dir_lock.clone(),
         );
         let log = Log::start(
@@ -139,10 +137,8 @@ impl Store {
         let inner = Arc::new(Inner {
             identity: Mutex::new(opened.identity),
             log_engine: opened.log_engine,
-            sled_log: opened.sled_log.as_ref().map(Arc::downgrade),
             paths,
             backend: opened.backend,
-            options,
         });
         Ok(Store {
             log,
@@ -163,14 +159,12 @@ impl Store {
         self.inner.log_engine
     }
 
-    /// Raises the directory to the newest format of its engine, which older releases refuse. Blocks on the disk.
+    /// Raises the directory to the newest format of its engine, which older releases refuse. Until then, a log in sled keeps all
+    /// its contents in sled. Blocks on the disk.
     pub fn raise_format(&self) -> Result<(), StorageError> {
-        let Inner { paths, options, .. } = &*self.inner;
         let identity = self.inner.identity.lock();
-        match self.inner.sled_log.as_ref().and_then(Weak::upgrade) {
-            Some(log) => sled_log::raise_format(&log, paths, identity.node_id, options),
-            None => Ok(()),
-        }
+        let raise = |bodies| sled_log::raise_format(bodies, &self.inner.paths, identity.node_id);
+        self.log.bodies().map_or(Ok(()), raise)
     }
 
     /// Durably sets the node's cluster id. Setting the same id again succeeds; a different id is refused. Blocks on the

@@ -12,7 +12,7 @@
 //!
 //! Close to a watermark a node keeps little log, because the log takes disk space and, in sled, memory.
 //!
-//! A group below the floor of machine versions writes no snapshot. Once it has reached the floor, this task also raises the
+//! A group below the floor of machine versions writes no snapshot. Once it has version 7, this task also raises the
 //! data directory's format.
 
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
+use quorate_core::MachineVersion;
 use quorate_storage::{DiskUse, LogEngine};
 use tokio::time::Instant;
 
@@ -94,7 +95,7 @@ pub(crate) async fn run(cluster: Membership, config: Config) {
             continue;
         }
         // No release that needs an older format can apply the log any more.
-        if !is_format_raised {
+        if !is_format_raised && shared.broker.read().machine_version() >= MachineVersion::V7 {
             is_format_raised = true;
             let store = shared.store.clone();
             if let Ok(Err(error)) = blocking::run(&shared.store.log, move || store.raise_format()).await {

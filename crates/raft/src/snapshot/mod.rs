@@ -29,7 +29,6 @@ pub(crate) mod compaction;
 pub(crate) mod duty_cycle;
 mod held;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,51 +94,39 @@ struct Transfer {
 
 // ------------------------------------------------------------------ contents
 
-/// The contents that a state refers to.
-struct Live {
-    /// Sorted by id.
-    contents: Vec<LiveContent>,
-    /// Their bytes, for each entry after the one that the last snapshot covered.
-    bytes: BTreeMap<u64, u64>,
-}
-
-impl Live {
-    fn of(view: &quorate_core::Snapshot, covered: u64, duty: &mut DutyCycle<'_>) -> Self {
-        const STEP: usize = 1024;
-        let mut bytes = BTreeMap::new();
-        let mut ids = Vec::with_capacity(view.message_count());
-        for (id, len) in view.contents() {
-            if id.index > covered {
-                *bytes.entry(id.index).or_default() += u64::from(len);
-            }
-            ids.push((id.index, id.number, len));
-            if ids.len() % STEP == 0 {
-                duty.step(0);
-            }
+/// The contents that a state refers to, sorted by id.
+fn live_contents(view: &quorate_core::Snapshot, duty: &mut DutyCycle<'_>) -> Vec<LiveContent> {
+    const STEP: usize = 1024;
+    let mut live = Vec::with_capacity(view.message_count());
+    for (id, len) in view.contents() {
+        live.push((id.index, id.number, len));
+        if live.len() % STEP == 0 {
+            duty.step(0);
         }
-        // Those of one queue are mostly in order, which this sort makes use of.
-        ids.sort();
-        ids.dedup();
-        Live { contents: ids, bytes }
     }
+    // Those of one queue are mostly in order, which this sort makes use of.
+    live.sort();
+    live.dedup();
+    live
 }
 
 /// Preserves the contents of entries after `covered` for when the log is purged, by keeping some log segments
 /// and copying from the others.
-fn save_contents(store: &Store, live: &Live, covered: u64, duty: &mut DutyCycle<'_>) -> io::Result<()> {
+fn save_contents(
+    store: &Store,
+    live: &[LiveContent],
+    covered: u64,
+    duty: &mut DutyCycle<'_>,
+) -> io::Result<()> {
     const READ_BYTES: usize = 4 << 20;
     /// Larger entries are read one by one. Those between the blocks of a stream are dead, and as large as the blocks together.
     const READ_AHEAD_ENTRY_BYTES_MAX: usize = 64 << 10;
-    let later = &live.contents[live.contents.partition_point(|(index, ..)| *index <= covered)..];
-    let later = Vec::from_iter(later.iter().map(|(index, number, _)| (*index, *number)));
-    let ids = store
-        .contents
-        .keep(&store.log, &later, &live.bytes)
-        .map_err(io::Error::other)?;
+    let later = &live[live.partition_point(|(index, ..)| *index <= covered)..];
+    let ids = store.contents.keep(&store.log, later).map_err(io::Error::other)?;
     let mut records = Vec::new().into_iter();
     let mut entry: Option<(u64, Bytes)> = None;
     let mut failed = None;
-    let mut found = ids.iter().map_while(|&(index, number)| {
+    let mut found = ids.iter().map_while(|&(index, number, _)| {
         let content = (|| {
             while entry.as_ref().is_none_or(|(at, _)| *at < index) {
                 let record = match records.next() {
@@ -253,7 +240,7 @@ fn build(shared: &Shared, view: View) -> io::Result<Snapshot> {
     let started = std::time::Instant::now();
     store.log.flush().map_err(io::Error::other)?;
     let mut duty = DutyCycle::new(store, index);
-    let live = Live::of(&state, covered, &mut duty);
+    let live = live_contents(&state, &mut duty);
     save_contents(store, &live, covered, &mut duty)?;
     let mut writer = store.snapshots.create().map_err(io::Error::other)?;
     state
@@ -274,7 +261,7 @@ fn build(shared: &Shared, view: View) -> io::Result<Snapshot> {
     tracing::info!(index, bytes = info.bytes, took = ?started.elapsed(), "snapshot written");
 
     // One call does a limited part. Without new entries no later snapshot would do the rest.
-    while let dropped @ 1.. = (store.contents.retain(&live.contents, index)).map_err(io::Error::other)? {
+    while let dropped @ 1.. = (store.contents.retain(&live, index)).map_err(io::Error::other)? {
         tracing::info!(index, volumes = dropped, "contents dropped");
         if store.log.last_index() > Some(index) {
             break;

@@ -193,12 +193,15 @@ mod tests {
 
     use super::*;
     use crate::store::codec::encode_record;
+    use crate::store::log_store::contents_of;
     use crate::store::window::first_of;
     use crate::types::{Entry, LeaderId, LogId};
 
     const BYTES: u32 = 10_000;
     /// With three contents each: several stretches.
     const ENTRIES: u64 = 300;
+    /// The entries from this one on have their contents beside the database.
+    const ABRIDGED_FROM: usize = 10;
 
     fn ids(entries: RangeInclusive<u64>) -> impl Iterator<Item = MessageId> {
         entries.flat_map(|index| (0..3).map(move |number| MessageId { index, number }))
@@ -213,6 +216,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
             tail_bytes: 0,
+            split: Some(contents_of),
             ..Options::default()
         };
         let store = Store::open(dir.path(), options).unwrap();
@@ -228,8 +232,13 @@ mod tests {
                 ))),
             })
         });
-        store.log.append(records.collect(), Box::new(Result::unwrap));
-        store.log.flush().unwrap();
+        let mut whole = Vec::from_iter(records);
+        let abridged = whole.split_off(ABRIDGED_FROM);
+        for records in [whole, abridged] {
+            store.log.append(records, Box::new(Result::unwrap));
+            store.log.flush().unwrap();
+            store.raise_format().unwrap();
+        }
         (
             dir,
             Reader::new(Arc::new(store), Waits::default(), move || applied),
@@ -286,11 +295,19 @@ mod tests {
     #[test]
     fn a_window_has_only_the_contents_from_its_start_up_to_its_size() {
         let (_dir, reader) = reader(ENTRIES);
-        let from = MessageId { index: 7, number: 2 };
-        let window = Window::read(&reader.store, Span { from, bytes: 25_000 }, ENTRIES);
-        let expected = Vec::from_iter(ids(7..=8).skip(2).take(3).map(|id| (id, body(id))));
-        assert_eq!(window.contents, expected);
-        assert_eq!(window.next, MessageId { index: 8, number: 2 });
+        for index in [7, 9, 17] {
+            let from = MessageId { index, number: 2 };
+            let window = Window::read(&reader.store, Span { from, bytes: 25_000 }, ENTRIES);
+            let expected = Vec::from_iter(ids(index..=index + 1).skip(2).take(3).map(|id| (id, body(id))));
+            assert_eq!(window.contents, expected);
+            assert_eq!(
+                window.next,
+                MessageId {
+                    index: index + 1,
+                    number: 2
+                }
+            );
+        }
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use openraft::EntryPayload;
 use quorate_core::batch;
 use quorate_core::ids::MessageId;
-use quorate_storage::{PartialEntry, Record, Store};
+use quorate_storage::{Content, PartialEntry, Record, StorageError, Store};
 
 use super::codec::RECORD_HEADER;
 use super::log_store::{contents_of, entry_of};
@@ -13,7 +13,7 @@ use crate::types::Batch;
 /// A window of at least this many bytes has whole entries of the log.
 const WHOLE_ENTRIES_BYTES: usize = 512 << 10;
 /// What a window spends on each content besides its bytes.
-const CONTENT_OVERHEAD_BYTES: usize = size_of::<(MessageId, Bytes)>();
+pub(super) const CONTENT_OVERHEAD_BYTES: usize = size_of::<(MessageId, Bytes)>();
 
 /// Contents that were read together.
 pub(super) struct Window {
@@ -62,7 +62,17 @@ impl Window {
 
     fn add_of_volumes(&mut self, store: &Store, bytes: usize) -> Option<()> {
         let id = self.next;
-        for content in store.contents.range((id.index, id.number)) {
+        self.add_all(store.contents.range((id.index, id.number)), bytes)
+            .map(drop)
+    }
+
+    /// Returns whether the window is full.
+    fn add_all(
+        &mut self,
+        contents: impl Iterator<Item = Result<Content, StorageError>>,
+        bytes: usize,
+    ) -> Option<bool> {
+        for content in contents {
             let content = content.ok()?;
             let (index, number) = (content.index, content.number);
             // A slice keeps its whole run or entry in memory.
@@ -72,10 +82,10 @@ impl Window {
             };
             self.add(MessageId { index, number }, content);
             if self.bytes >= bytes {
-                break;
+                return Some(true);
             }
         }
-        Some(())
+        Some(false)
     }
 
     fn add_entries(&mut self, store: &Store, bytes: usize, applied: u64) -> Option<()> {
@@ -114,6 +124,12 @@ impl Window {
     /// Adds contents of one entry. If that has no more, `next` is in the entry after it.
     fn add_part(&mut self, entry: &mut PartialEntry<'_>, bytes: usize) -> Option<()> {
         let id = self.next;
+        if let Some(contents) = entry.contents_beside(id.number) {
+            if !self.add_all(contents, bytes)? {
+                self.next = first_of(id.index + 1);
+            }
+            return Some(());
+        }
         let start = entry_of(&entry.start()).ok()?;
         let EntryPayload::Normal(Batch(start)) = start.payload else {
             self.next = first_of(id.index + 1);

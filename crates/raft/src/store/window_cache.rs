@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_core::ids::MessageId;
 
-use super::window::{Span, Window};
+use super::window::{CONTENT_OVERHEAD_BYTES, Span, Window};
 
 /// The bytes of the first window at a place, unless many places share the cache.
 const FIRST_BYTES_MAX: usize = 32 << 10;
@@ -67,7 +67,7 @@ impl WindowCache {
                 .remove(&std::mem::replace(&mut cached.used_at, self.clock));
             self.by_use.insert(self.clock, *first);
         }
-        cached.used_bytes += content.len() + size_of::<(MessageId, Bytes)>();
+        cached.used_bytes += content.len() + CONTENT_OVERHEAD_BYTES;
         if cached.progress == Progress::Unread && place >= cached.window.contents.len() / 2 {
             cached.progress = Progress::Passed;
             self.unread_count -= 1;

@@ -1,14 +1,18 @@
-//! Linked segments: log segments that become volumes without a copy. Only the segments engine supports this.
+//! Linked segments: segment files of the log that become volumes without a copy.
 //!
 //! When a queue grows, nearly all of the log is live contents. Copying them before the log is purged would write each
 //! message twice. So a segment that is at least half live is hard-linked as a volume: its live contents stay where they
 //! were written, and the rest is freed when the volume is dropped.
+//!
+//! The files of a log in sled have its [bodies](crate::log::bodies). Those of the segments engine have whole entries.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use super::Id;
+use super::live_bytes::id_of;
+use super::run::{self, PARTS};
 use super::volume::VolumeSummary;
+use super::{Id, LiveContent};
+use crate::Log;
 use crate::chunk::ChunkKey;
 use crate::engine::{Engine, ValueFile, ValuePlace};
 use crate::error::StorageError;
@@ -23,86 +27,110 @@ const ALIVE: u64 = 2;
 pub(super) struct LinkedSegment {
     /// Its number in the log.
     pub(super) file: u64,
-    /// The chunks of its entries.
-    pub(super) chunks: Vec<ValuePlace>,
+    /// Its chunks, or its runs and parts.
+    pub(super) values: Vec<ValuePlace>,
     /// Summary of its live contents.
     pub(super) summary: VolumeSummary,
 }
 
-/// Splits live contents, given in ascending order, into segments worth linking and the remaining ids. `bytes` has the
-/// live bytes of each entry.
-pub(super) fn divide<'a>(
-    log: &dyn Engine,
-    live: &'a [Id],
-    bytes: &BTreeMap<u64, u64>,
-) -> Result<(Vec<LinkedSegment>, Cow<'a, [Id]>), StorageError> {
-    let (mut linked, mut others) = (Vec::new(), Vec::new());
-    let mut rest = live;
-    if let Some((first, _)) = live.first() {
-        let mut files = log
-            .files(LOG, &chunk_of(log, *first)?.encode())
-            .into_iter()
-            .peekable();
-        while let Some(file) = files.next() {
-            let Some((first, last, chunks)) = whole_entries(&file, files.peek())? else {
+/// The segment files of a log.
+#[derive(Clone, Copy)]
+pub(super) enum LogFiles<'a> {
+    Entries(&'a dyn Engine),
+    Bodies(&'a dyn Engine),
+}
+
+/// The contents that lie entirely in one file.
+struct Whole {
+    ids: std::ops::Range<Id>,
+    /// Of the entries in that range, only these. None is all.
+    indexes: Option<BTreeSet<u64>>,
+    values: Vec<ValuePlace>,
+}
+
+impl<'a> LogFiles<'a> {
+    pub(super) fn of(log: &'a Log) -> Self {
+        (log.bodies()).map_or(Self::Entries(log.engine()), |bodies| Self::Bodies(bodies.files()))
+    }
+
+    pub(super) fn engine(self) -> &'a dyn Engine {
+        let (Self::Entries(engine) | Self::Bodies(engine)) = self;
+        engine
+    }
+
+    /// Splits live contents, given in ascending order, into segments worth linking and the remaining contents.
+    pub(super) fn divide(
+        self,
+        live: &[LiveContent],
+    ) -> Result<(Vec<LinkedSegment>, Vec<LiveContent>), StorageError> {
+        let (mut linked, mut others) = (Vec::new(), Vec::new());
+        let files = live
+            .first()
+            .map_or(Ok(Vec::new()), |(first, ..)| self.files_from(*first))?;
+        let mut rest = live;
+        for (file, next) in files.iter().zip(files.iter().skip(1)) {
+            let Some(Whole { ids, indexes, values }) = self.whole(file, next)? else {
                 continue;
             };
-            let from = rest.partition_point(|id| id.0 < first);
-            let to = rest.partition_point(|id| id.0 <= last);
-            let alive: u64 = bytes.range(first..=last).map(|(_, bytes)| bytes).sum();
-            let (Some(lowest), Some(highest)) = (rest[from..to].first(), rest[from..to].last()) else {
-                continue;
-            };
+            let from = rest.partition_point(|content| id_of(content) < ids.start);
+            let to = rest.partition_point(|content| id_of(content) < ids.end);
+            let is_inside =
+                |(index, ..): &LiveContent| indexes.as_ref().is_none_or(|all| all.contains(index));
+            let (inside, outside): (Vec<_>, Vec<_>) = rest[from..to].iter().copied().partition(is_inside);
+            let alive: u64 = inside.iter().map(|(.., len)| u64::from(*len)).sum();
             if file.ended.is_none_or(|bytes| alive * ALIVE < bytes) {
                 continue;
             }
             others.extend_from_slice(&rest[..from]);
+            others.extend(outside);
             linked.push(LinkedSegment {
                 file: file.number,
-                chunks,
+                values,
                 summary: VolumeSummary {
-                    count: (to - from) as u64,
+                    count: inside.len() as u64,
                     bytes: alive,
-                    ids: Some((*lowest, *highest)),
+                    ids: inside.first().map(id_of).zip(inside.last().map(id_of)),
                     sealed: true,
                 },
             });
             rest = &rest[to..];
         }
+        others.extend_from_slice(rest);
+        Ok((linked, others))
     }
-    if others.is_empty() {
-        return Ok((linked, rest.into()));
-    }
-    others.extend_from_slice(rest);
-    Ok((linked, others.into()))
-}
 
-/// The first and last index of the entries that lie entirely in a file, and their chunks. `None` without a next file.
-fn whole_entries(
-    file: &ValueFile,
-    next: Option<&ValueFile>,
-) -> Result<Option<(u64, u64, Vec<ValuePlace>)>, StorageError> {
-    let Some(next) = next.and_then(|next| next.values.first()) else {
-        return Ok(None);
-    };
-    let next = ChunkKey::decode(&next.key)?;
-    let mut chunks = Vec::new();
-    let mut first = None;
-    for place in &file.values {
-        let key = ChunkKey::decode(&place.key)?;
-        if first.is_none() && key.part > 0 {
-            // It begins in the file before.
-            continue;
-        }
-        if next.part > 0 && key.index == next.index {
-            // It ends in the next one.
-            break;
-        }
-        first.get_or_insert(key.index);
-        chunks.push(place.clone());
+    fn files_from(self, index: u64) -> Result<Vec<ValueFile>, StorageError> {
+        Ok(match self {
+            Self::Entries(log) => log.files(LOG, &chunk_of(log, index)?.encode()),
+            Self::Bodies(files) => files.files(PARTS, &run::encode_key((index, 0), 0)),
+        })
     }
-    // A run ends where the next chunk begins.
-    Ok(first
-        .zip(next.index.checked_sub(1))
-        .map(|(first, last)| (first, last, chunks)))
+
+    /// `None` if the file has only parts of what begins or ends in another.
+    fn whole(self, file: &ValueFile, next: &ValueFile) -> Result<Option<Whole>, StorageError> {
+        // A run ends where the next value begins.
+        let (end, _) = self.decode_key(&next.values[0].key)?;
+        let (mut first, mut indexes, mut values) = (None, BTreeSet::new(), Vec::new());
+        for place in &file.values {
+            let (id, part) = self.decode_key(&place.key)?;
+            if (first.is_some() || part == 0) && id < end {
+                first.get_or_insert(id);
+                indexes.insert(id.0);
+                values.push(place.clone());
+            }
+        }
+        Ok(first.map(|first| Whole {
+            ids: first..end,
+            indexes: matches!(self, Self::Bodies(_)).then_some(indexes),
+            values,
+        }))
+    }
+
+    /// The first content of a value, and the number of its part.
+    fn decode_key(self, key: &[u8]) -> Result<(Id, u16), StorageError> {
+        match self {
+            Self::Entries(_) => ChunkKey::decode(key).map(|key| ((key.index, 0), key.part)),
+            Self::Bodies(_) => run::decode_key(key).map(|(index, number, part)| ((index, number), part)),
+        }
+    }
 }

@@ -14,9 +14,13 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_mutants::mutant;
 
-use super::Id;
-use crate::engine::{Pair, VALUE_LEN_MAX};
+use super::{Content, Id};
+use crate::chunk::checksum;
+use crate::engine::{Space, VALUE_LEN_MAX};
 use crate::error::StorageError;
+
+/// The space that has them, in a volume and among the [bodies](crate::log::bodies) of a log.
+pub(crate) const PARTS: Space = Space(1);
 
 const PART: u8 = 1;
 const RUN: u8 = 2;
@@ -25,7 +29,7 @@ const LEN: usize = 4;
 /// Bytes of the id and length before each content of a run.
 const NAME: usize = 8 + 4 + LEN;
 pub(super) const PART_BYTES: usize = VALUE_LEN_MAX - HEAD - LEN;
-const KEY_LEN: usize = 8 + 4 + 2;
+pub(crate) const KEY_LEN: usize = 8 + 4 + 2;
 const CONTENT_LEN_MAX: usize = PART_BYTES * u16::MAX as usize;
 
 /// What a value is, by its format.
@@ -44,11 +48,20 @@ pub(super) fn kind_of(key: &[u8], value: &[u8]) -> Result<Kind, StorageError> {
     }
 }
 
-/// Packs contents, in ascending id order, into key-value pairs.
+/// A run or a part, and its key.
+pub(crate) struct Value {
+    pub(crate) key: [u8; KEY_LEN],
+    /// Its format and its checksum, and for a part the content's length.
+    pub(crate) head: Vec<u8>,
+    /// For a part, a slice of the content.
+    pub(crate) rest: Bytes,
+}
+
+/// Packs contents, in ascending id order, into values.
 #[derive(Default)]
-pub(super) struct Packer {
-    pairs: Vec<Pair>,
-    /// The unfinished run, with space for its header.
+pub(crate) struct Packer {
+    values: Vec<Value>,
+    /// The unfinished run, without its header.
     run: BytesMut,
     /// The id of its first content.
     first: Option<Id>,
@@ -59,8 +72,8 @@ pub(super) struct Packer {
 }
 
 /// The output of a [`Packer`].
-pub(super) struct Packed {
-    pub(super) pairs: Vec<Pair>,
+pub(crate) struct Packed {
+    pub(crate) values: Vec<Value>,
     /// Lowest and highest id in it.
     pub(super) ids: (Id, Id),
     /// How many contents.
@@ -81,7 +94,7 @@ impl Packer {
     }
 
     /// Adds a content; its id must be above the [last](Packer::last).
-    pub(super) fn add(&mut self, id: Id, content: &[u8]) -> Result<(), StorageError> {
+    pub(crate) fn add(&mut self, id: Id, content: &Bytes) -> Result<(), StorageError> {
         if content.len() > CONTENT_LEN_MAX {
             return Err(StorageError::TooLarge {
                 what: "content",
@@ -93,13 +106,12 @@ impl Packer {
             self.end_run();
             self.add_parts(id, content);
         } else {
-            if self.run.len() + NAME + content.len() > VALUE_LEN_MAX {
+            if HEAD + self.run.len() + NAME + content.len() > VALUE_LEN_MAX {
                 self.end_run();
             }
             if self.first.is_none() {
                 self.first = Some(id);
-                self.run.reserve(VALUE_LEN_MAX);
-                self.run.put_bytes(0, HEAD);
+                self.run.reserve(VALUE_LEN_MAX - HEAD);
             }
             self.run.put_u64_le(id.0);
             self.run.put_u32_le(id.1);
@@ -113,17 +125,17 @@ impl Packer {
     }
 
     /// Takes all of it; `None` if there is nothing.
-    pub(super) fn take(&mut self) -> Option<Packed> {
+    pub(crate) fn take(&mut self) -> Option<Packed> {
         self.end_run();
         let Packer {
-            pairs,
+            values,
             ids,
             count,
             bytes,
             ..
         } = std::mem::take(self);
         Some(Packed {
-            pairs,
+            values,
             ids: ids?,
             count,
             bytes,
@@ -132,30 +144,40 @@ impl Packer {
 
     fn end_run(&mut self) {
         if let Some(first) = self.first.take() {
-            self.push(encode_key(first, 0), RUN);
+            let run = self.run.split().freeze();
+            self.push(encode_key(first, 0), RUN, &[], run);
         }
     }
 
-    fn add_parts(&mut self, id: Id, content: &[u8]) {
+    fn add_parts(&mut self, id: Id, content: &Bytes) {
+        let len = (content.len() as u32).to_le_bytes();
         for part in 0..part_count(content.len()) {
             let from = usize::from(part) * PART_BYTES;
-            let bytes = &content[from..content.len().min(from + PART_BYTES)];
-            self.run.reserve(HEAD + LEN + bytes.len());
-            self.run.put_bytes(0, HEAD);
-            self.run.put_u32_le(content.len() as u32);
-            self.run.put_slice(bytes);
-            self.push(encode_key(id, part), PART);
+            let bytes = content.slice(from..content.len().min(from + PART_BYTES));
+            self.push(encode_key(id, part), PART, &len, bytes);
         }
     }
 
-    /// Ends the value that is in `run`.
-    fn push(&mut self, key: [u8; KEY_LEN], format: u8) {
-        let mut value = self.run.split();
-        let crc = checksum(&key, &value[HEAD..]);
-        value[0] = format;
-        value[1..HEAD].copy_from_slice(&crc.to_le_bytes());
-        self.pairs.push((Bytes::copy_from_slice(&key), value.freeze()));
+    fn push(&mut self, key: [u8; KEY_LEN], format: u8, len: &[u8], rest: Bytes) {
+        let head = [&[format], &checksum(&[&key, len, &rest]).to_le_bytes()[..], len].concat();
+        self.values.push(Value { key, head, rest });
     }
+}
+
+/// The format and the checksum with which a value begins.
+pub(crate) fn head_of(value: &[u8]) -> &[u8] {
+    &value[..HEAD.min(value.len())]
+}
+
+/// Checks a value, and appends the bytes of its contents to `out`.
+pub(crate) fn append_bytes(key: &[u8], value: &Bytes, out: &mut BytesMut) -> Result<(), StorageError> {
+    match kind_of(key, value)? {
+        Kind::Part => out.put_slice(&decode_part(key, value)?.1),
+        Kind::Run => {
+            (Run::decode(key, value)?.contents.iter()).for_each(|(_, content)| out.put_slice(content))
+        }
+    }
+    Ok(())
 }
 
 /// A run, read back and checked.
@@ -218,8 +240,9 @@ impl Run {
         Some(self.contents[at].1.clone())
     }
 
-    pub(super) fn into_contents(self) -> Vec<(Id, Bytes)> {
-        self.contents
+    pub(super) fn contents_from(self, from: Id) -> impl Iterator<Item = Content> {
+        let wanted = self.contents.into_iter().filter(move |(id, _)| *id >= from);
+        wanted.map(|((index, number), bytes)| Content { index, number, bytes })
     }
 }
 
@@ -237,7 +260,7 @@ pub(super) fn part_count(len: usize) -> u16 {
     u16::try_from(len.div_ceil(PART_BYTES).max(1)).unwrap_or(u16::MAX)
 }
 
-pub(super) fn encode_key(id: Id, part: u16) -> [u8; KEY_LEN] {
+pub(crate) fn encode_key(id: Id, part: u16) -> [u8; KEY_LEN] {
     let mut key = [0; KEY_LEN];
     key[..8].copy_from_slice(&id.0.to_be_bytes());
     key[8..12].copy_from_slice(&id.1.to_be_bytes());
@@ -246,7 +269,7 @@ pub(super) fn encode_key(id: Id, part: u16) -> [u8; KEY_LEN] {
 }
 
 /// Index, number and part.
-pub(super) fn decode_key(key: &[u8]) -> Result<(u64, u32, u16), StorageError> {
+pub(crate) fn decode_key(key: &[u8]) -> Result<(u64, u32, u16), StorageError> {
     let mut rest = key;
     let mut take =
         || Ok::<_, bytes::TryGetError>((rest.try_get_u64()?, rest.try_get_u32()?, rest.try_get_u16()?));
@@ -264,18 +287,11 @@ fn check(key: &[u8], value: &Bytes) -> Result<Bytes, StorageError> {
     if value.len() < HEAD {
         return Err(damaged(key, "the value is truncated in its header"));
     }
-    let sound = value[1..HEAD] == checksum(key, &value[HEAD..]).to_le_bytes();
+    let sound = value[1..HEAD] == checksum(&[key, &value[HEAD..]]).to_le_bytes();
     if !sound && !mutant!("checksum-not-verified") {
         return Err(damaged(key, "wrong checksum"));
     }
     Ok(value.slice(HEAD..))
-}
-
-fn checksum(key: &[u8], rest: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(key);
-    hasher.update(rest);
-    hasher.finalize()
 }
 
 pub(super) fn damaged(key: &[u8], what: &str) -> StorageError {
@@ -290,13 +306,15 @@ pub(super) fn damaged(key: &[u8], what: &str) -> StorageError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::Pair;
 
     fn pack(contents: &[(Id, &[u8])]) -> Vec<Pair> {
         let mut packer = Packer::default();
         for (id, content) in contents {
-            packer.add(*id, content).unwrap();
+            packer.add(*id, &Bytes::copy_from_slice(content)).unwrap();
         }
-        packer.take().unwrap().pairs
+        let whole = |Value { key, head, rest }| (key.to_vec().into(), [&head[..], &rest].concat().into());
+        packer.take().unwrap().values.into_iter().map(whole).collect()
     }
 
     #[test]

@@ -12,8 +12,9 @@
 //! index              where its values are; written before `end`      (see `index`)
 //! ```
 //!
-//! A volume may also be a hard link to a log segment (see `linked_segments`). Its `end` then continues with an index of
-//! the segment's chunks (see `chunk`). Each has 10 bytes of key, a u64 LE file offset and a u32 LE length.
+//! A volume may also be a hard link to a segment of the log (see `linked_segments`). Its `end` then continues with an index of
+//! the segment's values, each with its key, a u64 LE file offset and a u32 LE length. The values are the log's chunks (see `chunk`), or, after
+//! the byte 255, the runs and parts of its bodies.
 //!
 //! A sealed volume is not read until it is needed.
 
@@ -27,10 +28,10 @@ use parking_lot::Mutex;
 
 use super::index::{self, INDEX, IndexState};
 use super::linked_segments::LinkedSegment;
-use super::run::{self, Kind, Packed, Run};
+use super::run::{self, Kind, PARTS, Packed, Run, Value};
 use super::volume_cache::{Slot, VolumeCache};
+use super::walk::{Found, Walk, find_parts};
 use super::{Content, Id};
-use crate::Record;
 use crate::backend::VolumeState;
 use crate::chunk::ChunkKey;
 use crate::engine::segments;
@@ -43,7 +44,6 @@ use crate::meta::{self, LOG};
 /// How many spaces a volume has.
 const SPACES: usize = 2;
 const META: Space = Space(0);
-pub(crate) const PARTS: Space = Space(1);
 
 const NODE: &str = "node";
 const SEQUENCE: &str = "sequence";
@@ -51,6 +51,8 @@ const HELD: &str = "held";
 const LAST: &str = "last";
 /// The file that marks a volume as sealed.
 const END: &str = "end";
+/// Begins the index of linked bodies. No key of a chunk begins with it.
+const BODIES: u8 = 0xff;
 
 /// The file with the contents of the volume in `dir`, if that is a sealed volume. Reading the volume does not change that file.
 pub(crate) fn sealed_data(dir: &Path) -> Option<PathBuf> {
@@ -63,8 +65,8 @@ pub(super) struct Volume {
     slot: Arc<Slot>,
     volume_cache: Arc<VolumeCache>,
     path: PathBuf,
-    /// Whether this is a linked log segment.
-    linked: bool,
+    /// Whether this is a linked segment with the log's chunks, and not with runs and parts.
+    has_entries: bool,
     remove: AtomicBool,
     summary: Mutex<VolumeSummary>,
     /// Bytes that are known to be dead.
@@ -81,14 +83,6 @@ pub(super) struct VolumeSummary {
     pub(super) ids: Option<(Id, Id)>,
     /// A sealed volume accepts no more contents.
     pub(super) sealed: bool,
-}
-
-/// The result of looking up one content.
-pub(super) enum Found {
-    Nothing,
-    /// A crash interrupted the write of a multi-part content. The error names the missing part.
-    Partly(StorageError),
-    Whole(Bytes),
 }
 
 impl Volume {
@@ -128,7 +122,7 @@ impl Volume {
             volume_cache.backend.remove(&path)?;
             return Ok(None);
         }
-        let end = encode_end(volume_cache.node, &linked.summary, &linked.chunks);
+        let end = encode_end(volume_cache.node, &linked.summary, &linked.values);
         volume_cache.backend.replace(&path.join(END), &end)?;
         Ok(Some(Self::new(
             volume_cache,
@@ -136,14 +130,14 @@ impl Volume {
             number,
             None,
             linked.summary,
-            true,
+            are_chunks(&linked.values),
         )))
     }
 
     /// Opens and checks a volume, without reading the data of a sealed one. Changes no data.
     pub(super) fn open(volume_cache: &Arc<VolumeCache>, path: &Path, number: u64) -> Result<Self, OpenError> {
-        let (engine, summary, linked) = match read_end(volume_cache, path)? {
-            Some((summary, chunks)) => (None, summary, !chunks.is_empty()),
+        let (engine, summary, has_entries) = match read_end(volume_cache, path)? {
+            Some((summary, values)) => (None, summary, are_chunks(&values)),
             None => {
                 let engine = volume_cache
                     .backend
@@ -159,7 +153,7 @@ impl Volume {
             number,
             engine,
             summary,
-            linked,
+            has_entries,
         ))
     }
 
@@ -169,14 +163,14 @@ impl Volume {
         number: u64,
         engine: Option<Arc<dyn Engine>>,
         summary: VolumeSummary,
-        linked: bool,
+        has_entries: bool,
     ) -> Self {
         Volume {
             number,
             slot: Slot::new(path.clone(), engine),
             volume_cache: Arc::clone(volume_cache),
             path,
-            linked,
+            has_entries,
             remove: AtomicBool::new(false),
             summary: Mutex::new(summary),
             dead_bytes: AtomicU64::new(0),
@@ -261,7 +255,9 @@ impl Volume {
             summary.count += packed.count;
             summary.bytes += packed.bytes;
         }
-        self.engine()?.put_all(PARTS, &packed.pairs)
+        let engine = self.engine()?;
+        let put = |Value { key, head, rest }: &Value| engine.put_with_head(PARTS, key, head, rest.clone());
+        packed.values.iter().try_for_each(put)
     }
 
     /// Makes everything written so far durable, as flush `sequence`.
@@ -306,7 +302,7 @@ impl Volume {
         if let Some(run) = self.slot.kept(id) {
             return Ok(run.find(id).map_or(Found::Nothing, Found::Whole));
         }
-        if self.linked {
+        if self.has_entries {
             let Some(run) = self.entry(id.0)? else {
                 return Ok(Found::Nothing);
             };
@@ -342,8 +338,11 @@ impl Volume {
             .split
             .ok_or_else(|| StorageError::corrupt("reading a linked log segment needs the `split` option"))?;
         let engine = self.engine()?;
-        let record: Option<Record> = Entries::from(&*engine, index)?.next().transpose()?;
-        let Some(record) = record.filter(|record| record.index == index) else {
+        let entry = Entries::from(&*engine, index)?.next().transpose()?;
+        let Some(record) = entry
+            .map(|entry| entry.record)
+            .filter(|record| record.index == index)
+        else {
             return Ok(None);
         };
         let contents = split(&record)
@@ -375,8 +374,7 @@ pub(super) struct Cursor {
 
 /// Where the cursor continues.
 enum Next {
-    /// At a key.
-    Key(Bytes),
+    Walk(Walk),
     /// At an entry of the log.
     Entry(u64),
     End,
@@ -384,22 +382,18 @@ enum Next {
 
 impl Cursor {
     /// Begins at an id.
-    pub(super) fn new(volume: Arc<Volume>, from: Id) -> Result<Self, StorageError> {
-        let next = match volume.summary().ids {
-            Some((lowest, _)) if volume.linked => Next::Entry(lowest.0.max(from.0)),
-            _ => {
-                let key = run::encode_key(from, 0);
-                // It may be within a run.
-                let below = volume.engine()?.descend(PARTS, &key).next().transpose()?;
-                Next::Key(below.map_or_else(|| Bytes::copy_from_slice(&key), |(key, _)| key))
-            }
+    pub(super) fn new(volume: Arc<Volume>, from: Id) -> Self {
+        let from = volume.summary().ids.map_or(from, |(lowest, _)| from.max(lowest));
+        let next = match volume.has_entries {
+            true => Next::Entry(from.0),
+            false => Next::Walk(Walk::new(from)),
         };
-        Ok(Cursor {
+        Cursor {
             volume,
             from,
             next,
             ready: VecDeque::new(),
-        })
+        }
     }
 
     /// The number of the volume.
@@ -410,13 +404,22 @@ impl Cursor {
     /// The id of the next content; `None` at the end.
     pub(super) fn peek(&mut self) -> Result<Option<Id>, StorageError> {
         while self.ready.is_empty() {
-            match std::mem::replace(&mut self.next, Next::End) {
-                Next::Key(from) => self.read_on(&from)?,
-                Next::Entry(index) => self.read_entry(index)?,
+            match &mut self.next {
+                Next::Walk(walk) => {
+                    if !walk.step(&*self.volume.engine()?, &mut self.ready)? {
+                        self.next = Next::End;
+                    }
+                }
+                &mut Next::Entry(index) => self.read_entry(index)?,
                 Next::End => break,
             }
         }
-        Ok(self.ready.front().map(|content| (content.index, content.number)))
+        // A linked segment also has later contents, whose entries may have been replaced.
+        Ok(self
+            .ready
+            .front()
+            .map(Content::id)
+            .filter(|id| self.volume.spans(*id)))
     }
 
     /// The content that was peeked at.
@@ -424,79 +427,23 @@ impl Cursor {
         self.ready.pop_front()
     }
 
-    /// Makes the contents of a run, or of an entry, the next ones.
-    fn take_run(&mut self, run: Run) {
-        let contents = run.into_contents().into_iter();
-        let wanted = contents.filter(|(id, _)| *id >= self.from);
-        self.ready
-            .extend(wanted.map(|((index, number), bytes)| Content { index, number, bytes }));
-    }
-
     fn read_entry(&mut self, index: u64) -> Result<(), StorageError> {
         if let Some(run) = self.volume.entry(index)? {
-            self.take_run(run);
+            self.ready.extend(run.contents_from(self.from));
         }
-        if self
-            .volume
-            .summary()
-            .ids
-            .is_some_and(|(_, highest)| index < highest.0)
-        {
-            self.next = Next::Entry(index + 1);
-        }
-        Ok(())
-    }
-
-    fn read_on(&mut self, from: &[u8]) -> Result<(), StorageError> {
-        let engine = self.volume.engine()?;
-        let Some((key, value)) = engine.ascend(PARTS, from).next().transpose()? else {
-            return Ok(());
+        self.next = match self.volume.summary().ids {
+            Some((_, highest)) if index < highest.0 => Next::Entry(index + 1),
+            _ => Next::End,
         };
-        let (index, number, part) = run::decode_key(&key)?;
-        let mut last = key.clone();
-        if !value.is_empty() {
-            match run::kind_of(&key, &value)? {
-                Kind::Run => self.take_run(Run::decode(&key, &value)?),
-                Kind::Part => {
-                    last = Bytes::copy_from_slice(&run::encode_key((index, number), u16::MAX));
-                    if part == 0
-                        && (index, number) >= self.from
-                        && let Found::Whole(bytes) = find_parts(&*engine, (index, number), &key, &value)?
-                    {
-                        self.ready.push_back(Content { index, number, bytes });
-                    }
-                }
-            }
-        }
-        // The next key that could follow.
-        self.next = Next::Key([&last[..], &[0]].concat().into());
         Ok(())
     }
 }
 
-/// Reassembles a multi-part content, given its first part.
-fn find_parts(engine: &dyn Engine, id: Id, key: &[u8], first: &Bytes) -> Result<Found, StorageError> {
-    let (len, bytes) = run::decode_part(key, first)?;
-    if bytes.len() == len {
-        return Ok(Found::Whole(bytes));
-    }
-    let mut content = BytesMut::with_capacity(len);
-    content.extend_from_slice(&bytes);
-    for part in 1..run::part_count(len) {
-        let key = run::encode_key(id, part);
-        let value = engine.get(PARTS, &key)?;
-        let Some(value) = value.filter(|value| !value.is_empty()) else {
-            return Ok(Found::Partly(run::damaged(&key, "it is missing")));
-        };
-        content.extend_from_slice(&run::decode_part(&key, &value)?.1);
-    }
-    if content.len() != len {
-        return Err(run::damaged(
-            key,
-            "the parts do not add up to the content's length",
-        ));
-    }
-    Ok(Found::Whole(content.freeze()))
+/// Whether the values of a linked segment are the log's chunks.
+fn are_chunks(values: &[ValuePlace]) -> bool {
+    values
+        .first()
+        .is_some_and(|value| value.key.len() == ChunkKey::LEN)
 }
 
 fn put_number(engine: &dyn Engine, name: &str, number: u64) -> Result<(), StorageError> {
@@ -514,7 +461,7 @@ fn read_number(engine: &dyn Engine, name: &str) -> Result<Option<u64>, StorageEr
         .transpose()
 }
 
-/// Reads a volume's `end` file: its summary and, for a linked log segment, its chunks. `None` if the volume is not
+/// Reads a volume's `end` file: its summary and, for a linked log segment, its values. `None` if the volume is not
 /// sealed.
 fn read_end(
     volume_cache: &VolumeCache,
@@ -524,10 +471,10 @@ fn read_end(
     let Some(bytes) = volume_cache.backend.read(&end)? else {
         return Ok(None);
     };
-    let (owner, summary, chunks) =
+    let (owner, summary, values) =
         decode_end(&bytes).map_err(|error| OpenError::damaged(&end, error.to_string()))?;
     refuse_stranger(path, owner, volume_cache.node)?;
-    Ok(Some((summary, chunks)))
+    Ok(Some((summary, values)))
 }
 
 /// Opens the files of a sealed volume, and checks that they are complete and belong to this node. A current index makes
@@ -549,10 +496,11 @@ pub(super) fn reopen(
     {
         return Ok(engine);
     }
-    let (summary, chunks) =
+    let (summary, values) =
         read_end(volume_cache, path)?.ok_or_else(|| OpenError::damaged(path.join(END), "it is missing"))?;
-    if !chunks.is_empty() {
-        let values = chunks.into_iter().map(|chunk| (LOG, chunk)).collect();
+    if !values.is_empty() {
+        let space = if are_chunks(&values) { LOG } else { PARTS };
+        let values = values.into_iter().map(|value| (space, value)).collect();
         return backend.open_volume(path, SPACES, VolumeState::Indexed(values));
     }
     let checked = |engine: Arc<dyn Engine>| {
@@ -625,7 +573,7 @@ fn read_ids(engine: &dyn Engine) -> Result<Option<(Id, Id)>, StorageError> {
     Ok(Some(((lowest.0, lowest.1), highest)))
 }
 
-fn encode_end(node: u64, summary: &VolumeSummary, chunks: &[ValuePlace]) -> Bytes {
+fn encode_end(node: u64, summary: &VolumeSummary, values: &[ValuePlace]) -> Bytes {
     let (lowest, highest) = summary.ids.unwrap_or_default();
     let mut payload = BytesMut::new();
     for number in [node, summary.count, summary.bytes] {
@@ -635,8 +583,10 @@ fn encode_end(node: u64, summary: &VolumeSummary, chunks: &[ValuePlace]) -> Byte
         payload.put_u64_le(index);
         payload.put_u32_le(number);
     }
-    for ValuePlace { key, at, len } in chunks {
-        debug_assert_eq!(key.len(), ChunkKey::LEN);
+    if !values.is_empty() && !are_chunks(values) {
+        payload.put_u8(BODIES);
+    }
+    for ValuePlace { key, at, len } in values {
         payload.put_slice(key);
         payload.put_u64_le(*at);
         payload.put_u32_le(*len);
@@ -644,7 +594,7 @@ fn encode_end(node: u64, summary: &VolumeSummary, chunks: &[ValuePlace]) -> Byte
     meta::encode(END, &payload)
 }
 
-/// Returns the node id, the summary and the chunks.
+/// Returns the node id, the summary and the values of a linked segment.
 fn decode_end(bytes: &Bytes) -> Result<(u64, VolumeSummary, Vec<ValuePlace>), StorageError> {
     let mut payload = meta::decode(END, bytes)?;
     let mut read = || {
@@ -657,17 +607,22 @@ fn decode_end(bytes: &Bytes) -> Result<(u64, VolumeSummary, Vec<ValuePlace>), St
             ids: Some((id()?, id()?)),
             sealed: true,
         };
-        let mut chunks = Vec::new();
+        let mut key_len = ChunkKey::LEN;
+        if payload.first() == Some(&BODIES) {
+            payload.advance(1);
+            key_len = run::KEY_LEN;
+        }
+        let mut values = Vec::new();
         while payload.has_remaining() {
-            let mut key = [0; ChunkKey::LEN];
+            let mut key = vec![0; key_len];
             payload.try_copy_to_slice(&mut key)?;
-            chunks.push(ValuePlace {
-                key: Bytes::copy_from_slice(&key),
+            values.push(ValuePlace {
+                key: key.into(),
                 at: payload.try_get_u64_le()?,
                 len: payload.try_get_u32_le()?,
             });
         }
-        Ok::<_, bytes::TryGetError>((node, summary, chunks))
+        Ok::<_, bytes::TryGetError>((node, summary, values))
     };
     read().map_err(|_| StorageError::corrupt("it is truncated"))
 }
@@ -706,6 +661,13 @@ mod tests {
         let linked = encode_end(9, &summary, std::slice::from_ref(&chunk));
         let places = [0, 0, 0, 0, 0, 0, 0, 4, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0];
         assert_eq!(linked[5..], [&end[5..], &places[..]].concat());
-        assert_eq!(decode_end(&linked).unwrap(), (9, summary, vec![chunk]));
+        assert_eq!(decode_end(&linked).unwrap(), (9, summary, vec![chunk.clone()]));
+
+        let key = run::encode_key((4, 5), 1).to_vec().into();
+        let part = ValuePlace { key, ..chunk };
+        let linked = encode_end(9, &summary, std::slice::from_ref(&part));
+        let key = [255, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 5, 0, 1];
+        assert_eq!(linked[5..], [&end[5..], &key[..], &places[10..]].concat());
+        assert_eq!(decode_end(&linked).unwrap(), (9, summary, vec![part]));
     }
 }

@@ -1,4 +1,4 @@
-//! The append-only engine, which stores the volumes of contents and, optionally, the log.
+//! The append-only engine, which stores the volumes of contents, and either the bodies of a log in sled or the whole log.
 //!
 //! A Raft log is appended to, read in order and purged from the front. So this engine appends each write once to the
 //! newest of a few files, the *segments*, and a flush is one write and one `fdatasync`. The index from keys to file
@@ -34,7 +34,7 @@
 //! # Volumes
 //!
 //! A volume of contents is such a log with a single segment of unlimited size, or a hard link to a segment of the Raft
-//! log. A linked segment is never reused as a spare.
+//! log or of its bodies. A linked segment is never reused as a spare.
 
 mod frame;
 mod recover;
@@ -55,10 +55,8 @@ use super::{Engine, Pair, Space, SpaceIter, ValueFile, ValuePlace};
 use crate::error::{OpenError, StorageError};
 use crate::{files, hook};
 
-/// A frame that reaches this many bytes is written to the file without waiting for a flush.
+/// A frame that reaches this many bytes is written to the file without waiting for a flush. It then has fewer pieces than one write takes.
 const FRAME_BYTES: usize = 1 << 20;
-/// A value of this many bytes ends its frame, and goes to the file without a copy.
-const UNCOPIED_BYTES_MIN: usize = 64 << 10;
 /// Bytes of zeros to preallocate. The file is extended when less than half of this remains after a frame that was also
 /// smaller than half of it.
 const GROWTH: u64 = 128 << 10;
@@ -192,11 +190,12 @@ impl Segments {
         })
     }
 
-    fn write(&self, space: Space, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageError> {
+    /// `add` adds one record to the frame.
+    fn write(&self, add: impl FnOnce(&mut State)) -> Result<(), StorageError> {
         let mut state = self.state.lock();
         state.guarded(|state| {
             state.make_room(&self.dir, self.segment_bytes)?;
-            state.add(space, key, value);
+            add(state);
             if state.frame.len() >= FRAME_BYTES {
                 state.write_frame()?;
             }
@@ -248,32 +247,21 @@ impl Segments {
 
 impl Engine for Segments {
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        self.write(space, key, Some(value))
+        self.put_with_head(space, key, value, Bytes::new())
     }
 
-    fn put_with_head(&self, space: Space, key: &[u8], head: &[u8], rest: &[u8]) -> Result<(), StorageError> {
-        match rest.len() {
-            0 => self.put(space, key, head),
-            1..UNCOPIED_BYTES_MIN => self.put(space, key, &[head, rest].concat()),
-            _ => self.state.lock().guarded(|state| {
-                state.make_room(&self.dir, self.segment_bytes)?;
-                let place = Place {
-                    segment: state.last().number,
-                    at: state.end + state.frame.add_last(space, key, head, rest.len()),
-                    len: u32::try_from(head.len() + rest.len()).expect("a value is short"),
-                };
-                state.write_frame_with(rest)?;
-                state.index(space, Bytes::copy_from_slice(key), Some(place));
-                Ok(())
-            }),
-        }
+    fn put_with_head(&self, space: Space, key: &[u8], head: &[u8], rest: Bytes) -> Result<(), StorageError> {
+        self.write(|state| state.put(space, key, head, rest))
     }
 
     fn remove(&self, space: Space, key: &[u8]) -> Result<(), StorageError> {
         if !self.state.lock().spaces[space.0].contains_key(key) {
             return Ok(());
         }
-        self.write(space, key, None)
+        self.write(|state| {
+            state.frame.remove(space, key);
+            state.index(space, Bytes::copy_from_slice(key), None);
+        })
     }
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
@@ -454,16 +442,14 @@ impl State {
         }
     }
 
-    /// Adds a write to the frame.
-    fn add(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) {
-        let at = self.end + self.frame.add(space, key, value);
-        let segment = self.last().number;
-        let place = value.map(|value| Place {
-            segment,
-            at,
-            len: u32::try_from(value.len()).expect("a value is short"),
-        });
-        self.index(space, Bytes::copy_from_slice(key), place);
+    /// Adds a value to the frame.
+    fn put(&mut self, space: Space, key: &[u8], head: &[u8], rest: Bytes) {
+        let place = Place {
+            segment: self.last().number,
+            len: u32::try_from(head.len() + rest.len()).expect("a value is short"),
+            at: self.end + self.frame.put(space, key, head, rest),
+        };
+        self.index(space, Bytes::copy_from_slice(key), Some(place));
     }
 
     /// Prepares the last segment for a new frame, starting a new segment if it is full.
@@ -520,23 +506,19 @@ impl State {
 
     /// Writes the pending frame to the file.
     fn write_frame(&mut self) -> Result<(), StorageError> {
-        match self.frame.is_empty() {
-            true => Ok(()),
-            false => self.write_frame_with(&[]),
+        if self.frame.is_empty() {
+            return Ok(());
         }
-    }
-
-    /// `rest` ends the frame's last value.
-    fn write_frame_with(&mut self, rest: &[u8]) -> Result<(), StorageError> {
-        let number = self.last().number;
-        let bytes = self.frame.finish(number, self.end, self.durable, rest);
-        let len = bytes.len() + rest.len();
+        let (number, len) = (self.last().number, self.frame.len());
         let end = self.end + len as u64;
         // Write whole pages, so that the kernel need not read any first.
         let page_end = end.next_multiple_of(PAGE.len() as u64);
-        let pieces = [bytes, rest, &PAGE[..(page_end - end) as usize]];
+        let pieces = self.frame.finish(number, self.end, self.durable);
+        let pieces = pieces
+            .chain([&PAGE[..(page_end - end) as usize]])
+            .map(IoSlice::new);
         let file = &self.segments.back().expect("there is always a segment").file;
-        write_pieces_at(file, &mut pieces.map(IoSlice::new), self.end).map_err(cannot_write(number))?;
+        write_pieces_at(file, &mut Vec::from_iter(pieces), self.end).map_err(cannot_write(number))?;
         self.file_bytes = self.file_bytes.max(page_end);
         (self.end, self.frame_bytes) = (end, Some(len as u64));
         self.frame.clear();
@@ -579,7 +561,7 @@ impl State {
             for (key, place) in alive {
                 let value = read(&file, dir, place)?;
                 self.make_room(dir, segment_bytes)?;
-                self.add(Space(space), &key, Some(&value));
+                self.put(Space(space), &key, &value, Bytes::new());
             }
         }
         Ok(true)

@@ -4,8 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 
-use crate::Record;
-use crate::chunk::{Chunk, ChunkKey};
+use crate::chunk::{Chunk, ChunkKey, Stored};
 use crate::engine::{Engine, SpaceIter};
 use crate::error::StorageError;
 use crate::meta::LOG;
@@ -14,7 +13,7 @@ use crate::meta::LOG;
 /// iteration with an error.
 pub(crate) struct Entries<'a> {
     walk: SpaceIter<'a>,
-    run: VecDeque<Bytes>,
+    run: VecDeque<Stored>,
     next: u64,
     /// The first chunk may start before `next`.
     started: bool,
@@ -53,6 +52,7 @@ impl<'a> Entries<'a> {
                     Chunk::Part {
                         entry_len: len,
                         bytes,
+                        ..
                     },
                 )) if key == ChunkKey::at(index, entry.len()) && len == entry_len => {
                     entry.extend_from_slice(&bytes);
@@ -68,7 +68,7 @@ impl<'a> Entries<'a> {
         Ok(entry.freeze())
     }
 
-    fn advance(&mut self) -> Result<Option<Record>, StorageError> {
+    fn advance(&mut self) -> Result<Option<Stored>, StorageError> {
         while self.run.is_empty() {
             let Some((key, chunk)) = self.next_chunk().transpose()? else {
                 return Ok(None);
@@ -90,17 +90,23 @@ impl<'a> Entries<'a> {
                     self.run = entries.into();
                     self.run.drain(..usize::try_from(skip).expect("a run is short"));
                 }
-                Chunk::Part { entry_len, bytes } => self.run = [self.gather(entry_len, &bytes)?].into(),
+                Chunk::Part {
+                    entry_len,
+                    is_abridged,
+                    bytes,
+                } => {
+                    let bytes = self.gather(entry_len, &bytes)?;
+                    self.run = [Stored::new(key.index, bytes, is_abridged)].into();
+                }
             }
         }
-        let index = self.next;
         self.next += 1;
-        Ok(self.run.pop_front().map(|bytes| Record::new(index, bytes)))
+        Ok(self.run.pop_front())
     }
 }
 
 impl Iterator for Entries<'_> {
-    type Item = Result<Record, StorageError>;
+    type Item = Result<Stored, StorageError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.advance().transpose()

@@ -6,7 +6,8 @@ use std::ops::Range;
 use bytes::{Bytes, BytesMut};
 
 use super::{Log, Record};
-use crate::chunk::{Chunk, ChunkKey};
+use crate::Content;
+use crate::chunk::{Chunk, ChunkKey, Stored};
 use crate::error::StorageError;
 use crate::meta::LOG;
 
@@ -23,8 +24,9 @@ pub struct PartialEntry<'a> {
 struct Piece {
     offset: usize,
     bytes: Bytes,
+    is_abridged: bool,
     /// The later entries of its run.
-    following: VecDeque<Bytes>,
+    following: VecDeque<Stored>,
 }
 
 impl Log {
@@ -58,22 +60,21 @@ impl Log {
     fn piece_on_disk(&self, index: u64, offset: usize, end: u64) -> Result<Piece, StorageError> {
         let missing = || StorageError::corrupt(format!("entry {index} has no byte {offset}"));
         let wanted = ChunkKey::at(index, offset).encode();
-        let below = self.inner.engine.descend(LOG, &wanted).next().transpose()?;
+        let below = self.engine().descend(LOG, &wanted).next().transpose()?;
         let (key, value) = below.ok_or_else(missing)?;
         let key = ChunkKey::decode(&key)?;
         let piece = match Chunk::decode(key, &value)? {
             Chunk::Run(entries) => {
-                let entries = (key.index..end).zip(entries).skip_while(|(its, _)| *its < index);
-                let mut following = VecDeque::from_iter(entries.map(|(_, bytes)| bytes));
-                following.pop_front().map(|bytes| Piece {
-                    offset: 0,
-                    bytes,
-                    following,
-                })
+                let mut following = VecDeque::from(entries);
+                following.retain(|entry| (index..end).contains(&entry.record.index));
+                following.pop_front().map(|entry| Piece::of_run(entry, following))
             }
-            Chunk::Part { bytes, .. } => (key.index == index).then(|| Piece {
+            Chunk::Part {
+                bytes, is_abridged, ..
+            } => (key.index == index).then(|| Piece {
                 offset: key.offset(),
                 bytes,
+                is_abridged,
                 following: VecDeque::new(),
             }),
         };
@@ -83,8 +84,19 @@ impl Log {
     }
 }
 
-impl PartialEntry<'_> {
-    /// The entry up to the end of its first chunk: all of it, or about 16 KiB at least.
+impl<'a> PartialEntry<'a> {
+    /// Its contents from this number on, if they are beside the log's database and so cannot be [read](Self::read) as its bytes. Some are
+    /// left out if it is purged meanwhile. Each step may block on the disk.
+    #[must_use]
+    pub fn contents_beside(
+        &self,
+        from: u32,
+    ) -> Option<impl Iterator<Item = Result<Content, StorageError>> + use<'a>> {
+        let bodies = self.log.bodies().filter(|_| self.piece.is_abridged)?;
+        Some(bodies.contents(self.index, from))
+    }
+
+    /// The entry up to the end of its first chunk: all that the database has of it, or about 16 KiB at least.
     #[must_use]
     pub fn start(&self) -> Record {
         Record::new(self.index, self.start.clone())
@@ -109,17 +121,26 @@ impl PartialEntry<'_> {
 
     /// The next entry, as [`Log::read_partly`] returns it. One in the same chunk needs no read.
     pub fn next_entry(mut self) -> Result<Option<Self>, StorageError> {
-        let Some(bytes) = self.piece.following.pop_front() else {
+        let Some(entry) = self.piece.following.pop_front() else {
             return self.log.read_partly(self.index + 1);
         };
         self.index += 1;
-        self.start = bytes.clone();
-        self.piece.bytes = bytes;
+        self.piece = Piece::of_run(entry, self.piece.following);
+        self.start = self.piece.bytes.clone();
         Ok(Some(self))
     }
 }
 
 impl Piece {
+    fn of_run(entry: Stored, following: VecDeque<Stored>) -> Self {
+        Self {
+            offset: 0,
+            bytes: entry.record.bytes,
+            is_abridged: entry.is_abridged,
+            following,
+        }
+    }
+
     fn range(&self) -> Range<usize> {
         self.offset..self.offset + self.bytes.len()
     }

@@ -2,14 +2,16 @@
 
 use bytes::Bytes;
 
+use super::bodies::{Bodies, Unconfirmed};
 use super::entries::Entries;
+use super::removal::remove_from;
 use super::sizes::Sizes;
 use super::state::{Marker, Position};
 use super::tail::Tail;
 use crate::chunk::{Chunk, ChunkKey};
 use crate::engine::Engine;
 use crate::error::StorageError;
-use crate::meta::{self, LOG, MetaKey};
+use crate::meta::{self, LOG, META, MetaKey};
 
 /// The state recovered from a log database.
 pub(crate) struct Recovered {
@@ -18,15 +20,23 @@ pub(crate) struct Recovered {
     pub(super) sizes: Sizes,
     pub(super) vote: Option<Bytes>,
     pub(super) committed: Option<Bytes>,
-    /// A multi-part entry whose write a crash interrupted. It was never acknowledged.
-    pub(super) torn: Option<u64>,
+    /// An entry that a crash has left without its last parts or its contents. Neither it nor a later one was acknowledged.
+    torn: Option<u64>,
+    /// Bytes of the live entries in the database.
+    pub(crate) stored_bytes: u64,
     /// The number of the last group commit.
     pub(crate) sequence: u64,
 }
 
 impl Recovered {
-    /// Reads and checks every live entry. A hole or a wrong checksum anywhere is an error.
-    pub(crate) fn read(engine: &dyn Engine, tail_bytes: u64) -> Result<Recovered, StorageError> {
+    /// Reads and checks every live entry. A hole or a wrong checksum anywhere is an error. `reached` is the group commit that the
+    /// flush marker has.
+    pub(crate) fn read(
+        engine: &dyn Engine,
+        bodies: Option<&Bodies>,
+        reached: u64,
+        tail_bytes: u64,
+    ) -> Result<Recovered, StorageError> {
         let purged = meta::get(engine, MetaKey::Purged)?
             .map(|payload| Marker::decode(&payload))
             .transpose()?;
@@ -34,10 +44,13 @@ impl Recovered {
             Some(mut payload) => meta::take_u64(&mut payload)?,
             None => 0,
         };
-        let torn = torn_entry(engine)?;
+        let unconfirmed = meta::get(engine, MetaKey::Unconfirmed)?
+            .map(Unconfirmed::decode)
+            .transpose()?;
+        let unconfirmed = unconfirmed.filter(|group| group.sequence > reached && group.sequence >= sequence);
         let first = match &purged {
             Some(marker) => Some(marker.index + 1),
-            None => first_key(engine)?.filter(|first| Some(*first) != torn),
+            None => first_key(engine)?,
         };
         let mut recovered = Recovered {
             tail: Tail::starting_at(first.unwrap_or(0)),
@@ -45,19 +58,32 @@ impl Recovered {
             sizes: Sizes::default(),
             vote: meta::get(engine, MetaKey::Vote)?,
             committed: meta::get(engine, MetaKey::Committed)?,
-            torn,
+            torn: torn_entry(engine)?,
+            stored_bytes: 0,
             sequence,
         };
-        if let Some(first) = first {
-            for record in Entries::from(engine, first)? {
-                let record = match record {
-                    Err(_) if torn == Some(recovered.tail.end()) => break,
-                    record => record?,
-                };
-                recovered.sizes.add(record.index, record.entry_len());
-                recovered.tail.push(record);
-                recovered.tail.evict(tail_bytes, u64::MAX);
-            }
+        let Some(first) = first else { return Ok(recovered) };
+        for entry in Entries::from(engine, first)? {
+            let index = recovered.tail.end();
+            let entry = match entry {
+                Err(_) if recovered.torn == Some(index) => break,
+                entry => entry?,
+            };
+            recovered.stored_bytes += entry.record.entry_len() as u64;
+            let record = match (Bodies::restore(bodies, entry), &unconfirmed) {
+                (Err(StorageError::Corrupt { .. }), Some(group)) if index >= group.first => {
+                    recovered.torn = Some(index);
+                    recovered.committed.clone_from(&group.committed);
+                    break;
+                }
+                (record, _) => record?,
+            };
+            recovered.sizes.add(index, record.entry_len());
+            recovered.tail.push(record);
+            recovered.tail.evict(tail_bytes, u64::MAX);
+        }
+        if recovered.torn == Some(first) && recovered.position.purged.is_none() {
+            (recovered.position.begin, recovered.tail) = (None, Tail::starting_at(0));
         }
         Ok(recovered)
     }
@@ -90,24 +116,25 @@ impl Recovered {
         records
     }
 
-    /// Approximate bytes of the live entries.
-    pub(crate) fn live_bytes(&self) -> u64 {
-        self.sizes.since(0)
-    }
-
     /// The last entry that is purged.
     pub(crate) fn purged_index(&self) -> Option<u64> {
         self.position.purged.as_ref().map(|marker| marker.index)
     }
 
-    /// Removes the torn entry, if there is one.
-    pub(crate) fn repair(&self, engine: &dyn Engine) -> Result<(), StorageError> {
-        let Some(torn) = self.torn else { return Ok(()) };
-        tracing::warn!(
-            index = torn,
-            "removing the last log entry: its write was interrupted, and never confirmed"
-        );
-        super::writer::remove_from(engine, torn)
+    /// Removes the entries from the torn one on, if there is one, and the bodies that have no entry.
+    pub(crate) fn repair(&self, engine: &dyn Engine, bodies: Option<&Bodies>) -> Result<(), StorageError> {
+        if let Some(index) = self.torn {
+            tracing::warn!(
+                index,
+                "removing the end of the log: its write was interrupted, and never confirmed"
+            );
+            // The database may have a later point, which names one of those entries.
+            match &self.committed {
+                Some(committed) => meta::put(engine, MetaKey::Committed, committed)?,
+                None => engine.remove(META, MetaKey::Committed.name().as_bytes())?,
+            }
+        }
+        remove_from(engine, bodies, self.torn.unwrap_or(self.tail.end()))
     }
 }
 
@@ -126,7 +153,7 @@ fn torn_entry(engine: &dyn Engine) -> Result<Option<u64>, StorageError> {
     };
     let key = ChunkKey::decode(&key)?;
     Ok(match Chunk::decode(key, &value)? {
-        Chunk::Part { entry_len, bytes } if key.offset() + bytes.len() < entry_len => Some(key.index),
+        Chunk::Part { entry_len, bytes, .. } if key.offset() + bytes.len() < entry_len => Some(key.index),
         _ => None,
     })
 }

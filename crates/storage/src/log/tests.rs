@@ -2,12 +2,14 @@
 
 use std::assert_matches;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::{Log, Pace, Recovered};
+use super::bodies::Bodies;
+use super::{Databases, Log, Pace, Recovered};
+use crate::contents::run::{self, PARTS};
 use crate::engine::Engine as _;
 use crate::engine::memory::Memory;
 use crate::error::StorageError;
@@ -15,27 +17,101 @@ use crate::failure::Failure;
 use crate::meta::LOG;
 use crate::{Options, Record};
 
+/// A log without bodies.
 fn start(engine: Memory) -> (Log, Arc<Memory>) {
     let engine = Arc::new(engine);
+    (start_on(&engine, None, 0).expect("recovery"), engine)
+}
+
+/// The second half of an entry is its two contents. `reached` is the group commit that a flush marker would have.
+fn start_on(engine: &Arc<Memory>, files: Option<&Arc<Memory>>, reached: u64) -> Result<Log, StorageError> {
     // A small tail, so that reads cross from disk to memory; small groups, so that there are many.
     let options = Options {
         tail_bytes: 4000,
         group_bytes_max: 20_000,
         group_commands_max: 4,
+        bodies_bytes_min: 5_000,
+        split: Some(|Record { bytes, .. }| {
+            let (first, second) = (bytes.len() / 2, bytes.len() * 2 / 3);
+            Ok(vec![bytes.slice(first..second), bytes.slice(second..)])
+        }),
         ..Options::default()
     };
-    let recovered = Recovered::read(&*engine, options.tail_bytes).expect("recovery");
-    recovered.repair(&*engine).expect("repair");
-    let log = Log::start(
-        engine.clone(),
+    let bodies = files.map(|files| Arc::new(Bodies::new(files.clone())));
+    bodies.iter().for_each(|bodies| bodies.enable());
+    let recovered = Recovered::read(&**engine, bodies.as_deref(), reached, options.tail_bytes)?;
+    recovered.repair(&**engine, bodies.as_deref())?;
+    engine.flush()?;
+    let engine = engine.clone();
+    let failure = Arc::new(Failure::default());
+    Log::start(
+        Databases { engine, bodies },
         recovered,
         None,
-        Arc::new(Failure::default()),
+        failure,
         options,
         None,
         Pace::Thread,
-    );
-    (log.expect("a thread"), engine)
+    )
+}
+
+/// The entries that have contents in the files.
+fn indexes_in(files: &Memory) -> Vec<u64> {
+    let keys = files.keys(PARTS, &[], usize::MAX).unwrap();
+    let mut indexes = Vec::from_iter(keys.iter().map(|key| run::decode_key(key).unwrap().0));
+    indexes.dedup();
+    indexes
+}
+
+/// Entries 1 to 3 in a group commit each, with their bodies. Returns the files as they were before each.
+fn with_three_groups() -> (Arc<Memory>, Vec<Arc<Memory>>) {
+    let (engine, files) = (Arc::default(), Arc::<Memory>::default());
+    let log = start_on(&engine, Some(&files), 0).unwrap();
+    let append = |index: u64| {
+        let before = Arc::new(files.crash(0));
+        let (sender, receiver) = std::sync::mpsc::channel();
+        log.put_committed(index.to_string().into());
+        let record = Record::new(index, vec![1; 6_000].into());
+        log.append(vec![record], Box::new(move |result| sender.send(result).unwrap()));
+        receiver.recv().unwrap().unwrap();
+        before
+    };
+    let before = (1..=3).map(append).collect();
+    (engine, before)
+}
+
+#[test]
+fn an_entry_without_its_bodies_is_dropped_only_if_it_cannot_have_been_confirmed() {
+    let (engine, files_before) = with_three_groups();
+    let last_index = |files: &Arc<Memory>, reached| {
+        let log = start_on(&Arc::new(engine.crash(0)), Some(files), reached);
+        log.map(|log| log.last_index()).map_err(|error| error.to_string())
+    };
+    assert_eq!(last_index(&files_before[2], 2), Ok(Some(2)));
+    assert_eq!(last_index(&files_before[2], 0), Ok(Some(2)), "the marker lags");
+
+    let marked = last_index(&files_before[2], 3).unwrap_err();
+    assert!(marked.contains("contents of entry 3 are missing"), "{marked}");
+    let followed = last_index(&files_before[1], 0).unwrap_err();
+    assert!(followed.contains("contents of entry 2 are missing"), "{followed}");
+}
+
+#[test]
+fn a_small_group_keeps_its_contents_and_a_purge_removes_those_of_a_large_one() {
+    let (engine, files) = (Arc::default(), Arc::default());
+    let log = start_on(&engine, Some(&files), 0).unwrap();
+    for (index, len) in (1..).zip([6_000, 4_000, 6_000]) {
+        log.append(
+            vec![Record::new(index, vec![1; len].into())],
+            Box::new(Result::unwrap),
+        );
+        log.flush().unwrap();
+    }
+    assert_eq!(indexes_in(&files), [1, 3]);
+    log.purge_to(2, Bytes::new(), Box::new(Result::unwrap));
+    // The writer tidies up between two groups.
+    (0..2).for_each(|_| log.flush().unwrap());
+    assert_eq!(indexes_in(&files), [3]);
 }
 
 /// The parts of the first entry have no index before theirs.
@@ -63,10 +139,10 @@ enum WriteOp {
     Vote(u8),
     Committed,
     Wait,
-    /// The disk fails after this many more writes.
-    Fuse(u64),
-    /// A crash that keeps this many per mille of the unflushed writes.
-    Crash(usize),
+    /// The database, or else the files, fail after this many more writes.
+    Fuse(bool, u64),
+    /// A crash that keeps this many per mille of the unflushed writes of the database, and of the files.
+    Crash(usize, usize),
 }
 
 fn op() -> impl Strategy<Value = WriteOp> {
@@ -78,8 +154,8 @@ fn op() -> impl Strategy<Value = WriteOp> {
         1 => any::<u8>().prop_map(WriteOp::Vote),
         2 => Just(WriteOp::Committed),
         1 => Just(WriteOp::Wait),
-        2 => (0_u64..40).prop_map(WriteOp::Fuse),
-        2 => (0_usize..=1000).prop_map(WriteOp::Crash),
+        2 => (any::<bool>(), 0_u64..40).prop_map(|(is_database, writes)| WriteOp::Fuse(is_database, writes)),
+        2 => (0_usize..=1000, 0_usize..=1000).prop_map(|(kept, of_files)| WriteOp::Crash(kept, of_files)),
     ]
 }
 
@@ -162,18 +238,23 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_log_is_what_was_ordered_and_after_a_crash_a_prefix_of_it(ops in prop::collection::vec(op(), 1..80)) {
-        let (mut log, mut engine) = start(Memory::default());
+    fn the_log_is_what_was_ordered_and_after_a_crash_a_prefix_of_it(
+        ops in prop::collection::vec(op(), 1..80),
+        has_bodies in prop::bool::weighted(0.7),
+    ) {
+        let (mut engine, mut files) = (Arc::<Memory>::default(), Arc::<Memory>::default());
+        let mut log = start_on(&engine, has_bodies.then_some(&files), 0).unwrap();
         let mut confirmed = Model::default();
         // Orders since `confirmed`, and how many of those that want an answer have one.
         let mut given: Vec<Step> = Vec::new();
         let answered = Arc::new(AtomicUsize::new(0));
         let mut now = Model::default();
         let mut burning = false;
+        let has_stopped = Arc::new(AtomicBool::new(false));
         for (number, op) in ops.into_iter().enumerate() {
-            let seen = Arc::clone(&answered);
+            let (seen, stopped) = (Arc::clone(&answered), Arc::clone(&has_stopped));
             let done: super::Done = Box::new(move |result| {
-                assert!(result.is_ok() || burning, "an order failed on a good disk");
+                assert!(result.is_ok() || burning || stopped.load(Ordering::SeqCst), "an order failed on a good disk");
                 seen.fetch_add(usize::from(result.is_ok()), Ordering::SeqCst);
             });
             let marker = Bytes::from(format!("order {number}"));
@@ -208,22 +289,26 @@ proptest! {
                     assert!(log.flush().is_ok() || burning);
                     continue;
                 }
-                WriteOp::Fuse(writes) => {
+                WriteOp::Fuse(is_database, writes) => {
                     if !burning {
-                        engine.die_after(writes);
+                        (if is_database { &engine } else { &files }).die_after(writes);
                         burning = true;
                     }
                     continue;
                 }
-                WriteOp::Crash(kept) => {
+                WriteOp::Crash(kept, of_files) => {
                     // The disk stops first: what is answered by now was there before it did.
-                    let (at_least, crashed) = {
-                        let at_least = answered.load(Ordering::SeqCst);
-                        (at_least, engine.crash(engine.unflushed() * kept / 1000))
-                    };
+                    let at_least = answered.load(Ordering::SeqCst);
+                    has_stopped.store(true, Ordering::SeqCst);
+                    files.die_after(0);
+                    engine.die_after(0);
                     drop(log);
+                    has_stopped.store(false, Ordering::SeqCst);
+                    let crash = |memory: &Memory, kept| Arc::new(memory.crash(memory.unflushed() * kept / 1000));
+                    (engine, files) = (crash(&engine, kept), crash(&files, of_files));
                     burning = false;
-                    (log, engine) = start(crashed);
+                    log = start_on(&engine, has_bodies.then_some(&files), 0).unwrap();
+                    prop_assert!(indexes_in(&files).last().copied() <= log.last_index().max(log.purged().map(|(index, _)| index)));
                     let found = Model::of(&log);
                     // Walk through every state that the crash may leave. Of several committed points in one
                     // group only the last is written, so an older one will do, but none from the future.

@@ -15,26 +15,30 @@ use bytes::Bytes;
 use quorate_mutants::mutant;
 
 use super::Shared;
-use super::entries::last_index;
-use super::state::{Closing, Command, Marker, State};
-use crate::chunk::{Chunk, ChunkKey, Packer};
-use crate::engine::{Engine, VALUE_LEN_MAX};
+use super::bodies::{Bodies, Unconfirmed};
+use super::flusher::Flusher;
+use super::removal::{remove_from, remove_to};
+use super::state::{Closing, Command, State};
+use crate::Record;
+use crate::chunk::{Packer, Stored};
+use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::flush_marker::FlushMarker;
 use crate::meta::{self, LOG, MetaKey};
-use crate::{Record, Split};
 
 /// Chunks removed between two groups by a purge: well under a millisecond.
 const PURGE_SLICE: usize = 16;
-/// Chunks removed in one go by a truncation.
-const TRUNCATE_SLICE: usize = 256;
-/// A body with more bytes than this is large.
-const LARGE_BODY_BYTES: usize = 4 << 10;
-/// A smaller entry is not worth the flush of a second file.
-const LARGE_ENTRY_BYTES: usize = 64 << 10;
+/// The same for the values of bodies, whose removal reads nothing.
+const PURGE_SLICE_BODIES: usize = 512;
 
 pub(super) struct Writer {
     pub(super) engine: Arc<dyn Engine>,
+    pub(super) bodies: Option<Arc<Bodies>>,
+    /// Without one, the bodies are flushed before the database.
+    pub(super) flusher: Option<Flusher>,
+    pub(super) has_unflushed_bodies: bool,
+    /// The committed point that the database has.
+    pub(super) committed: Option<Bytes>,
     pub(super) flush_marker: Option<Box<dyn FlushMarker>>,
     /// The number of the last group commit.
     pub(super) sequence: u64,
@@ -175,37 +179,88 @@ impl Writer {
                 }
             )
         });
+        let is_large =
+            group.iter().map(Command::bytes).sum::<usize>() >= self.shared.options.bodies_bytes_min;
         for (position, command) in group.iter().enumerate() {
             if let Command::Append { records, .. } = command {
-                for record in records {
-                    let bodies_at = large_bodies_at(record, self.shared.options.split);
-                    let chunk_bytes_max = |offset: usize| match bodies_at {
-                        Some(at) if offset >= at => self.engine.chunk_bytes_max(true),
-                        Some(at) => self.engine.chunk_bytes_max(false).min(at - offset),
-                        None => self.engine.chunk_bytes_max(false),
-                    };
-                    self.packer
-                        .push(record, &chunk_bytes_max, &mut |key, head, rest| {
-                            self.engine.put_with_head(LOG, &key.encode(), head, rest)
-                        })?;
-                }
+                records
+                    .iter()
+                    .try_for_each(|record| self.put_entry(record, is_large))?;
                 continue;
             }
             self.finish_chunk()?;
             match command {
                 Command::Append { .. } | Command::Answer { .. } => {}
-                Command::Truncate { index, .. } => remove_from(&*self.engine, *index)?,
-                Command::Purge { marker, .. } => self.put_marker(marker)?,
+                Command::Truncate { index, .. } => {
+                    self.flush_bodies()?;
+                    remove_from(&*self.engine, self.bodies.as_deref(), *index)?;
+                }
+                Command::Purge { marker, .. } => self.put_meta(MetaKey::Purged, &marker.encode())?,
                 // Of several in a group only the last counts. It stays behind all that came before it.
                 Command::Put {
                     key: MetaKey::Committed,
                     ..
                 } if committed != Some(position) => {}
-                Command::Put { key, payload, .. } => meta::put(&*self.engine, *key, payload)?,
+                Command::Put {
+                    key: key @ MetaKey::Committed,
+                    payload,
+                    ..
+                } => {
+                    meta::put(&*self.engine, *key, payload)?;
+                    self.committed = Some(payload.clone());
+                }
+                Command::Put { key, payload, .. } => self.put_meta(*key, payload)?,
             }
         }
         self.finish_chunk()?;
         self.put_number()
+    }
+
+    /// Writes an entry, and [abridges](super::bodies) it if its group is large.
+    fn put_entry(&mut self, record: &Record, is_in_large_group: bool) -> Result<(), StorageError> {
+        let bodies = (self.bodies.as_ref()).filter(|bodies| is_in_large_group && bodies.is_enabled());
+        let abridged = match bodies.zip(self.shared.options.split) {
+            Some((bodies, split)) => bodies.abridge(record, split)?,
+            None => None,
+        };
+        let entry = Stored {
+            is_abridged: abridged.is_some(),
+            record: abridged.unwrap_or_else(|| record.clone()),
+        };
+        if entry.is_abridged && !std::mem::replace(&mut self.has_unflushed_bodies, true) {
+            let group = Unconfirmed {
+                sequence: self.sequence + 1,
+                first: record.index,
+                committed: self.committed.clone(),
+            };
+            meta::put(&*self.engine, MetaKey::Unconfirmed, &group.encode())?;
+        }
+        self.packer.push(&entry, &mut |key, head, rest| {
+            self.engine.put_with_head(LOG, &key.encode(), head, rest)
+        })
+    }
+
+    /// Writes a value that must not survive a crash without the entries before it.
+    fn put_meta(&mut self, key: MetaKey, payload: &[u8]) -> Result<(), StorageError> {
+        self.flush_bodies()?;
+        meta::put(&*self.engine, key, payload)
+    }
+
+    fn flush_bodies(&mut self) -> Result<(), StorageError> {
+        match &self.bodies {
+            Some(bodies) if std::mem::take(&mut self.has_unflushed_bodies) => bodies.files().flush(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Flushes the database and the bodies.
+    fn flush_all(&mut self) -> Result<(), StorageError> {
+        match &self.flusher {
+            Some(flusher) if std::mem::take(&mut self.has_unflushed_bodies) => {
+                flusher.during(|| self.engine.flush())
+            }
+            _ => self.flush_bodies().and_then(|()| self.engine.flush()),
+        }
     }
 
     /// Makes a group durable.
@@ -239,10 +294,6 @@ impl Writer {
             .finish(&mut |key, head, rest| self.engine.put_with_head(LOG, &key.encode(), head, rest))
     }
 
-    fn put_marker(&self, marker: &Marker) -> Result<(), StorageError> {
-        meta::put(&*self.engine, MetaKey::Purged, &marker.encode())
-    }
-
     /// Writes the group's sequence number.
     fn put_number(&mut self) -> Result<(), StorageError> {
         self.sequence += 1;
@@ -255,7 +306,7 @@ impl Writer {
             return Ok(Duration::ZERO);
         }
         let start = Instant::now();
-        match self.engine.flush() {
+        match self.flush_all() {
             Err(_) if mutant!("ignore-sync-errors") => return Ok(Duration::ZERO),
             flushed => flushed?,
         }
@@ -280,12 +331,15 @@ impl Writer {
     }
 
     fn purge_some(&mut self, upto: u64) {
-        let mut removed = 0;
+        let (mut removed, mut of_bodies) = (0, 0);
         let outcome = self.guarded("remove purged entries", |writer| {
             removed = remove_to(&*writer.engine, upto, PURGE_SLICE)?;
+            if let Some(bodies) = &writer.bodies {
+                of_bodies = bodies.remove_to(upto, PURGE_SLICE_BODIES)?;
+            }
             Ok(())
         });
-        if outcome.is_err() || removed < PURGE_SLICE {
+        if outcome.is_err() || removed < PURGE_SLICE && of_bodies < PURGE_SLICE_BODIES {
             (self.purging, self.reclaiming) = (None, true);
         }
         self.shared.state.lock().stats.chunks_purged += removed as u64;
@@ -295,6 +349,9 @@ impl Writer {
         let mut more = false;
         let outcome = self.guarded("reclaim log space", |writer| {
             more = writer.engine.reclaim_some()?;
+            if let Some(bodies) = &writer.bodies {
+                more |= bodies.files().reclaim_some()?;
+            }
             Ok(())
         });
         self.reclaiming = outcome.is_ok() && more;
@@ -311,87 +368,4 @@ impl Writer {
             writer.seal().map(|_took| ())
         });
     }
-}
-
-/// The offset of the contents at the end of an entry, if most of their bytes are in large bodies.
-fn large_bodies_at(record: &Record, split: Option<Split>) -> Option<usize> {
-    let split = split.filter(|_| record.entry_len() >= LARGE_ENTRY_BYTES)?;
-    let contents = split(record).ok()?;
-    let bytes: usize = contents.iter().map(Bytes::len).sum();
-    let at = record.entry_len().checked_sub(bytes).filter(|at| *at > 0);
-    let large = contents
-        .iter()
-        .map(Bytes::len)
-        .filter(|len| *len > LARGE_BODY_BYTES);
-    at.filter(|_| 2 * large.sum::<usize>() > bytes)
-}
-
-/// Removes every entry from `index` on, from the end backwards, so that a crash on the way leaves no hole.
-pub(super) fn remove_from(engine: &dyn Engine, index: u64) -> Result<(), StorageError> {
-    let mut cut = None;
-    let mut finished = false;
-    while !finished {
-        let mut keys: Vec<Bytes> = Vec::new();
-        finished = true;
-        for pair in engine.descend(LOG, &[0xff; ChunkKey::LEN]) {
-            let (key, value) = pair?;
-            if ChunkKey::decode(&key)?.index < index {
-                cut = Some((key, value));
-                break;
-            }
-            keys.push(key);
-            if keys.len() == TRUNCATE_SLICE {
-                finished = false;
-                break;
-            }
-        }
-        for key in keys {
-            engine.remove(LOG, &key)?;
-        }
-    }
-    match cut {
-        Some((key, value)) if last_index(&key, &value)? >= index => shorten(engine, &key, &value, index),
-        _ => Ok(()),
-    }
-}
-
-/// Rewrites a run without its entries from `index` on.
-fn shorten(engine: &dyn Engine, key: &Bytes, value: &Bytes, index: u64) -> Result<(), StorageError> {
-    let key = ChunkKey::decode(key)?;
-    let Chunk::Run(entries) = Chunk::decode(key, value)? else {
-        unreachable!("only a run reaches past its own index")
-    };
-    let mut put =
-        |key: ChunkKey, head: &[u8], rest: &[u8]| engine.put_with_head(LOG, &key.encode(), head, rest);
-    let mut packer = Packer::new();
-    for (index, bytes) in (key.index..index).zip(entries) {
-        packer.push(&Record::new(index, bytes), &|_| VALUE_LEN_MAX, &mut put)?;
-    }
-    packer.finish(&mut put)
-}
-
-/// Removes at most `slice` chunks that hold nothing after `upto`, and returns how many it removed.
-fn remove_to(engine: &dyn Engine, upto: u64, slice: usize) -> Result<usize, StorageError> {
-    let keys = engine.keys(LOG, &[], slice + 1)?;
-    let mut removed = 0;
-    for (key, next) in keys.iter().zip((1..).map(|next| keys.get(next))).take(slice) {
-        // Derive the chunk's last index from the next key, to avoid reading it. The next chunk may be a part of the
-        // same entry.
-        let last = match next {
-            Some(next) => {
-                let first = ChunkKey::decode(key)?.index;
-                first.max(ChunkKey::decode(next)?.index.saturating_sub(1))
-            }
-            None => match engine.get(LOG, key)? {
-                Some(value) => last_index(key, &value)?,
-                None => break,
-            },
-        };
-        if last > upto {
-            break;
-        }
-        engine.remove(LOG, key)?;
-        removed += 1;
-    }
-    Ok(removed)
 }

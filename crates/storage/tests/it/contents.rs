@@ -11,7 +11,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quorate_storage::{Content, LogEngine, Options, Record, StorageError, Store, TransferProgress};
 use tempfile::{TempDir, tempdir};
 
-use crate::common::wait_until;
+use crate::common::{on_each_engine, wait_until};
 
 const LENS: [usize; 8] = [0, 1, 100, 16_363, 16_364, 32_750, 100_000, 3 << 20];
 
@@ -42,51 +42,48 @@ fn volumes_of(bytes: u64) -> Options {
 }
 
 /// The same with a log whose segments are small, and kept.
-fn keeping(bytes: u64) -> Options {
+fn keeping(engine: LogEngine, bytes: u64) -> Options {
     Options {
-        log_engine: Some(LogEngine::Segments),
+        log_engine: Some(engine),
         log_segment_bytes: 50_000,
+        bodies_bytes_min: 9_000,
         split: Some(split),
         ..volumes_of(bytes)
     }
 }
 
-/// An entry of contents, each behind its length.
+fn open_keeping(dir: &Path, engine: LogEngine) -> Store {
+    let store = Store::open(dir, keeping(engine, 100_000)).unwrap();
+    store.raise_format().unwrap();
+    store
+}
+
+/// An entry of the number of its contents, their lengths, and their bytes.
 fn entry(index: u64, contents: &[Content]) -> Record {
+    let own = Vec::from_iter(contents.iter().filter(|content| content.index == index));
     let mut bytes = BytesMut::new();
-    for content in contents.iter().filter(|content| content.index == index) {
-        bytes.put_u32_le(content.bytes.len() as u32);
-        bytes.put_slice(&content.bytes);
-    }
-    let bytes = bytes.freeze();
-    Record::new(index, bytes)
+    bytes.put_u32_le(own.len() as u32);
+    own.iter()
+        .for_each(|content| bytes.put_u32_le(content.bytes.len() as u32));
+    own.iter().for_each(|content| bytes.put_slice(&content.bytes));
+    Record::new(index, bytes.freeze())
 }
 
 fn split(record: &Record) -> Result<Vec<Bytes>, String> {
     let mut rest = record.bytes.clone();
-    let mut contents = Vec::new();
-    while rest.has_remaining() {
-        let len = rest.get_u32_le() as usize;
-        contents.push(rest.split_to(len));
-    }
-    Ok(contents)
+    let count = rest.get_u32_le();
+    let lens = Vec::from_iter((0..count).map(|_| rest.get_u32_le() as usize));
+    Ok(lens.into_iter().map(|len| rest.split_to(len)).collect())
 }
 
 /// Links or copies the live contents as a snapshot does, then purges the log. Returns how many were copied.
 fn cover(store: &Store, live: &[Content]) -> usize {
     store.log.flush().unwrap();
-    let mut bytes = BTreeMap::new();
-    for content in live {
-        *bytes.entry(content.index).or_default() += content.bytes.len() as u64;
-    }
-    let ids: Vec<_> = live
-        .iter()
-        .map(|content| (content.index, content.number))
-        .collect();
-    let others = store.contents.keep(&store.log, &ids, &bytes).unwrap();
+    let ids: Vec<_> = live.iter().map(as_live).collect();
+    let others = store.contents.keep(&store.log, &ids).unwrap();
     let copied: Vec<_> = live
         .iter()
-        .filter(|content| others.binary_search(&(content.index, content.number)).is_ok())
+        .filter(|content| others.binary_search(&as_live(content)).is_ok())
         .cloned()
         .collect();
     assert_eq!(copied.len(), others.len());
@@ -101,31 +98,65 @@ fn cover(store: &Store, live: &[Content]) -> usize {
 }
 
 #[test]
-fn a_large_body_among_small_ones_lies_beside_sled() {
+fn contents_lie_beside_sled_once_the_format_is_raised() {
     let dir = tempdir().unwrap();
-    let in_sled = Options {
-        log_engine: Some(LogEngine::Sled),
-        split: Some(split),
-        ..options()
+    let open = || {
+        let split = Some(split as _);
+        Store::open(dir.path(), Options { split, ..options() }).unwrap()
     };
-    let store = Store::open(dir.path(), in_sled).unwrap();
-    store.raise_format().unwrap();
+    let format = || std::fs::read_to_string(dir.path().join("IDENTITY")).unwrap();
     let bodies = dir.path().join("data/bodies/0000000000000001");
-    for (index, last_len, is_beside) in [(1, 100_000, false), (2, 250_000, true)] {
-        let lens = [1_000; 200].into_iter().chain([last_len]);
-        let contents = Vec::from_iter((0..).zip(lens).map(|(number, len)| of_len(index, number, len)));
+    let mut written = Vec::new();
+    let mut append = |store: &Store, count: u32| {
+        let index = written.len() as u64 + 1;
+        let contents = Vec::from_iter((0..count).map(|number| of_len(index, number, 1_000)));
+        written.push(entry(index, &contents));
         store
             .log
             .append(vec![entry(index, &contents)], Box::new(Result::unwrap));
         store.log.flush().unwrap();
-        assert_eq!(std::fs::metadata(&bodies).unwrap().len() >= 250_000, is_beside);
-    }
+        std::fs::metadata(&bodies).unwrap().len() / 100_000
+    };
+
+    let store = open();
+    assert_eq!(append(&store, 100), 0);
+    assert!(format().contains("format 7"));
+    store.raise_format().unwrap();
+    assert!(format().contains("format 8"));
+    assert_eq!(append(&store, 100), 1);
+    drop(store);
+    let store = open();
+    assert_eq!(append(&store, 100), 2);
+    drop(store);
+    assert!(open().log.read(0, u64::MAX, usize::MAX).unwrap() == written);
 }
 
 #[test]
-fn a_segment_of_the_log_is_kept_for_what_is_alive_in_it() {
+fn a_kept_segment_shows_no_content_of_an_entry_that_was_replaced() {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), keeping(100_000)).unwrap();
+    let store = open_keeping(dir.path(), LogEngine::Sled);
+    let written = Vec::from_iter((1..=8).map(|index| of_len(index, 0, 10_000)));
+    for index in 1..=8 {
+        store
+            .log
+            .append(vec![entry(index, &written)], Box::new(Result::unwrap));
+        store.log.flush().unwrap();
+    }
+    let committed = Vec::from_iter(written[..4].iter().map(as_live));
+    assert_eq!(store.contents.keep(&store.log, &committed).unwrap(), []);
+    store.log.truncate_from(5, Box::new(Result::unwrap));
+    store.log.flush().unwrap();
+    assert!(all(&store) == written[..4]);
+}
+
+on_each_engine!(
+    a_segment_of_the_log_is_kept_for_what_is_alive_in_it,
+    a_kept_segment_that_is_damaged_is_an_error_when_it_is_read,
+);
+
+fn a_segment_of_the_log_is_kept_for_what_is_alive_in_it(engine: LogEngine) {
+    let dir = tempdir().unwrap();
+    let store = open_keeping(dir.path(), engine);
     // Short entries share a chunk, long ones are cut, and some lie across two segments.
     let lens = [10, 3000, 20_000, 500, 40_000, 0, 7000];
     let written: Vec<_> = (1..=70)
@@ -161,7 +192,7 @@ fn a_segment_of_the_log_is_kept_for_what_is_alive_in_it() {
     };
     check(&store);
     drop(store);
-    let store = Store::open(dir.path(), keeping(100_000)).unwrap();
+    let store = open_keeping(dir.path(), engine);
     check(&store);
 
     // What little is left of some is written again.
@@ -183,10 +214,9 @@ fn a_segment_of_the_log_is_kept_for_what_is_alive_in_it() {
     assert_eq!(volumes(dir.path()).len(), 1);
 }
 
-#[test]
-fn a_kept_segment_that_is_damaged_is_an_error_when_it_is_read() {
+fn a_kept_segment_that_is_damaged_is_an_error_when_it_is_read(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), keeping(100_000)).unwrap();
+    let store = open_keeping(dir.path(), engine);
     let written: Vec<_> = (1..=30).map(|index| of_len(index, 0, 10_000)).collect();
     for index in 1..=30 {
         store
@@ -208,7 +238,7 @@ fn a_kept_segment_that_is_damaged_is_an_error_when_it_is_read() {
         .unwrap();
     bytes[at] ^= 1;
     std::fs::write(&first, bytes).unwrap();
-    let store = Store::open(dir.path(), keeping(100_000)).unwrap();
+    let store = open_keeping(dir.path(), engine);
     let noticed = store.contents.get(2, 0, 10_000);
     assert_matches!(noticed, Err(StorageError::Corrupt { .. }));
     assert_eq!(
@@ -574,17 +604,12 @@ fn model(seed: u64) {
     let mut rng = Rng(seed);
     let dir = tempdir().unwrap();
     let options = Options {
-        // A log in sled has no segments to keep, so one seed in six is enough for it.
-        log_engine: Some(if seed % 6 == 5 {
-            LogEngine::Sled
-        } else {
-            LogEngine::Segments
-        }),
         // Of the first, hardly any volume stays open.
         contents_cache_bytes: if seed == 0 { 0 } else { 128 << 20 },
-        ..keeping(20_000 + rng.below(100_000))
+        ..keeping(LogEngine::ALL[seed as usize % 2], 20_000 + rng.below(100_000))
     };
     let mut store = Store::open(dir.path(), options.clone()).unwrap();
+    store.raise_format().unwrap();
     let mut put_ever = BTreeMap::new();
     let mut live = BTreeSet::new();
     // Up to which entry contents are where a log that is purged leaves them.

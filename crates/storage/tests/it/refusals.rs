@@ -96,7 +96,7 @@ fn foreign_directories() {
 
 fn a_newer_format(engine: LogEngine) {
     let dir = filled(engine);
-    let body = "quorate data directory\nformat 8\nnode 0000000000000001\nsomething new\n";
+    let body = "quorate data directory\nformat 9\nnode 0000000000000001\nsomething new\n";
     let text = format!("{body}check {:08x}\n", crc32fast::hash(body.as_bytes()));
     fs::write(dir.path().join("IDENTITY"), text).unwrap();
     let error = refused_untouched(dir.path(), "IDENTITY");
@@ -104,8 +104,8 @@ fn a_newer_format(engine: LogEngine) {
         matches!(
             error,
             OpenError::NewerFormat {
-                found: 8,
-                known: 7,
+                found: 9,
+                known: 8,
                 ..
             }
         ),
@@ -379,6 +379,41 @@ fn damage_inside_the_log_is_never_silent(engine: LogEngine) {
         refused > tries / 4,
         "only {refused} of {tries} were refused: the test tested nothing"
     );
+}
+
+#[test]
+fn damage_to_confirmed_bodies_is_never_taken_for_a_crash() {
+    let dir = tempdir().unwrap();
+    let options = Options {
+        split: Some(|record| Ok(vec![record.bytes.slice(10..)])),
+        ..Options::default()
+    };
+    let store = Store::open(dir.path(), options).unwrap();
+    store.raise_format().unwrap();
+    let acks = Acks::default();
+    for first in [1, 51, 101] {
+        append(&store, first..=first + 49, 1000, &acks);
+        acks.expect(1);
+    }
+    // The last group has bodies, as after a kill.
+    drop(store);
+    let bodies = Path::new("data/bodies/0000000000000001");
+    let original = fs::read(dir.path().join(bodies)).unwrap();
+    let used = original.iter().rposition(|byte| *byte != 0).unwrap();
+    for attempt in 0..12 {
+        let copy = tempdir().unwrap();
+        copy_dir(dir.path(), copy.path());
+        fs::write(copy.path().join(bodies), damage(&original[..=used], attempt, 12)).unwrap();
+        for _ in 0..2 {
+            let error = Store::open(copy.path(), Options::default())
+                .err()
+                .expect("it is refused");
+            assert!(
+                matches!(&error, OpenError::Damaged { .. }) && error.to_string().contains("data/bodies"),
+                "attempt {attempt}: {error}"
+            );
+        }
+    }
 }
 
 /// sled skips a segment whose header is damaged, and applies the segments after it.

@@ -5,7 +5,6 @@
 //! Entry *n* holds one content that encodes *n*. Every seventh content is dead from the start, as are all below an
 //! advancing index.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -101,13 +100,12 @@ fn round(store: &Store, forgotten: u64, covered: u64, end: u64, rng: &mut Rng) -
     }
     let upto = end + rng.within(0..=count);
     let ids: Vec<_> = live(covered.max(forgotten) + 1, upto)
-        .map(|index| (index, 0))
+        .map(|index| (index, 0, content(index).len() as u32))
         .collect();
-    let bytes: BTreeMap<_, _> = ids.iter().map(|id| (id.0, content(id.0).len() as u64)).collect();
-    let others = store.contents.keep(&store.log, &ids, &bytes)?;
+    let others = store.contents.keep(&store.log, &ids)?;
     let mut others = others
         .iter()
-        .map(|&(index, number)| (index, number, content(index)));
+        .map(|&(index, number, _)| (index, number, content(index)));
     store.contents.put_all(&mut others)?;
     store.contents.flush()?;
     if upto > covered {

@@ -9,7 +9,8 @@
 //! but must not lose acknowledged ones. A failed sync is not always followed by a power cut: the unwritten data is then
 //! still in the page cache, and the next process must not rely on it.
 //!
-//! Each log engine is tested with its own power cuts. With sled, some hit each step of the file rewrite at open.
+//! Each log engine is tested with its own power cuts. With sled, some hit each step of the file rewrite at open, and some come
+//! between the flushes of the database and of its bodies.
 //!
 //! The same cuts must lose data when the sync hook is off. That proves that the test would detect a missing hook.
 //!
@@ -260,7 +261,7 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
         log_segment_bytes: 256 << 10,
         contents_cache_bytes: 16 << 20,
         contents_volume_bytes: 1 << 20,
-        // One body for each entry, so that sled stores the large ones beside its file.
+        // One body for each entry, so that sled stores those of large groups beside its file.
         split: Some(|record| Ok(vec![record.bytes.slice(24..)])),
         ..Options::default()
     };
@@ -272,6 +273,9 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
         let store = Store::open(&data, options).map_err(|error| format!("open: {error}"))?;
         let facts = Facts::read(ledger_text, Component::Contents);
         linked_workload::check(&store, &facts, ledger)?;
+        store
+            .raise_format()
+            .map_err(|error| format!("raise the format: {error}"))?;
         ledger.ready();
         let text = fs::read_to_string(std::env::var_os(LEDGER).expect("a ledger")).expect("read the ledger");
         let facts = Facts::read(&text, Component::Contents);
@@ -284,6 +288,12 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
     snapshots_workload::check(&store, &Facts::read(ledger_text, Component::Snapshots), ledger)?;
     journal_workload::check(&store, &Facts::read(ledger_text, Component::Journal), ledger)?;
     check_identity(&store, ledger_text, ledger)?;
+    // Some runs write before the format is raised.
+    if seed % 4 != 0 {
+        store
+            .raise_format()
+            .map_err(|error| format!("raise the format: {error}"))?;
+    }
     ledger.ready();
 
     let text = fs::read_to_string(std::env::var_os(LEDGER).expect("a ledger")).expect("read the ledger");

@@ -12,7 +12,8 @@
 //!
 //! Files are reused, so the checksum rejects a frame that was written to another segment or at another offset.
 
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
+use crc32fast::Hasher;
 
 use crate::engine::Space;
 
@@ -24,77 +25,112 @@ const PUT: u8 = 0;
 const REMOVE: u8 = 1;
 const END: u8 = 2;
 
+/// A shorter end of a value is copied into its frame.
+const SHARED_BYTES_MIN: usize = 4 << 10;
+
 /// A frame that is being filled.
 #[derive(Default)]
 pub(super) struct Frame {
-    bytes: Vec<u8>,
+    /// All but the shared bytes.
+    own: Vec<u8>,
+    /// The long ends of values, each with the offset in `own` at which it belongs.
+    shared: Vec<(usize, Bytes)>,
+    len: usize,
+    /// Of the records. Each is hashed when it is added, because its bytes are in the CPU's cache then.
+    checksum: Hasher,
 }
 
 impl Frame {
     pub(super) fn is_empty(&self) -> bool {
-        self.bytes.is_empty()
+        self.len == 0
     }
 
     pub(super) fn len(&self) -> usize {
-        self.bytes.len()
+        self.len
     }
 
-    /// Adds a record, and returns the offset of its value in the frame.
-    pub(super) fn add(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) -> u64 {
-        let kind = if value.is_some() { PUT } else { REMOVE };
-        let space = u8::try_from(space.0).expect("there are few spaces");
-        self.push(kind, space, key, value.unwrap_or_default())
+    /// Adds a value that consists of `head` and `rest`, and returns its offset in the frame.
+    pub(super) fn put(&mut self, space: Space, key: &[u8], head: &[u8], rest: Bytes) -> u64 {
+        self.push(PUT, space, key, head, rest)
     }
 
-    /// Adds the last record, without the last `rest_len` bytes of its value. The caller passes those to [`finish`](Self::finish).
-    pub(super) fn add_last(&mut self, space: Space, key: &[u8], head: &[u8], rest_len: usize) -> u64 {
-        let at = self.add(space, key, Some(head));
-        let len = u32::try_from(head.len() + rest_len).expect("a value is short");
-        let key_at = self.bytes.len() - head.len() - key.len();
-        self.bytes[key_at - 4..key_at].copy_from_slice(&len.to_le_bytes());
-        at
+    pub(super) fn remove(&mut self, space: Space, key: &[u8]) {
+        self.push(REMOVE, space, key, &[], Bytes::new());
     }
 
     /// Adds the record that ends the segment.
     pub(super) fn end_segment(&mut self) {
-        self.push(END, 0, &[], &[]);
+        self.push(END, Space(0), &[], &[], Bytes::new());
     }
 
-    fn push(&mut self, kind: u8, space: u8, key: &[u8], value: &[u8]) -> u64 {
-        if self.bytes.is_empty() {
-            self.bytes.resize(HEAD, 0);
+    fn push(&mut self, kind: u8, space: Space, key: &[u8], head: &[u8], rest: Bytes) -> u64 {
+        if self.is_empty() {
+            self.own.resize(HEAD, 0);
+            self.len = HEAD;
         }
+        let space = u8::try_from(space.0).expect("there are few spaces");
         let key_len = u8::try_from(key.len()).expect("keys are short");
-        let value_len = u32::try_from(value.len()).expect("a value is short");
-        self.bytes.extend_from_slice(&[kind, space, key_len]);
-        self.bytes.extend_from_slice(&value_len.to_le_bytes());
-        self.bytes.extend_from_slice(key);
-        let at = self.bytes.len() as u64;
-        self.bytes.extend_from_slice(value);
-        at
+        let value_len = head.len() + rest.len();
+        let start = self.own.len();
+        self.own.extend_from_slice(&[kind, space, key_len]);
+        self.own
+            .put_u32_le(u32::try_from(value_len).expect("a value is short"));
+        self.own.extend_from_slice(key);
+        self.own.extend_from_slice(head);
+        self.checksum.update(&self.own[start..]);
+        self.checksum.update(&rest);
+        match rest.len() {
+            SHARED_BYTES_MIN.. => self.shared.push((self.own.len(), rest)),
+            _ => self.own.extend_from_slice(&rest),
+        }
+        let at = self.len + RECORD_HEAD + key.len();
+        self.len = at + value_len;
+        at as u64
     }
 
     /// A value that was added.
     pub(super) fn value(&self, at: u64, len: u32) -> Bytes {
-        let at = usize::try_from(at).expect("a frame is in memory");
-        Bytes::copy_from_slice(&self.bytes[at..at + len as usize])
+        let mut skipped = usize::try_from(at).expect("a frame is in memory");
+        let mut value = Vec::with_capacity(len as usize);
+        for piece in self.pieces() {
+            let wanted = piece.get(skipped..).unwrap_or_default();
+            value.extend_from_slice(&wanted[..wanted.len().min(len as usize - value.len())]);
+            skipped = skipped.saturating_sub(piece.len());
+        }
+        value.into()
     }
 
-    /// Fills in the header, and returns the frame up to `rest`, which ends it.
-    pub(super) fn finish(&mut self, segment: u64, at: u64, durable: u64, rest: &[u8]) -> &[u8] {
-        let len = u32::try_from(self.bytes.len() - HEAD + rest.len()).expect("a frame is in memory");
-        self.bytes[..4].copy_from_slice(MARK);
-        self.bytes[8..12].copy_from_slice(&len.to_le_bytes());
-        self.bytes[12..HEAD].copy_from_slice(&durable.to_le_bytes());
-        let crc = checksum(segment, at, [&self.bytes[8..], rest]);
-        self.bytes[4..8].copy_from_slice(&crc.to_le_bytes());
-        &self.bytes
+    /// Fills in the header, and returns the pieces of the frame in order.
+    pub(super) fn finish(&mut self, segment: u64, at: u64, durable: u64) -> impl Iterator<Item = &[u8]> {
+        let len = u32::try_from(self.len - HEAD).expect("a frame is in memory");
+        self.own[..4].copy_from_slice(MARK);
+        self.own[8..12].copy_from_slice(&len.to_le_bytes());
+        self.own[12..HEAD].copy_from_slice(&durable.to_le_bytes());
+        let mut whole = checksum(segment, at, &self.own[8..HEAD]);
+        whole.combine(&self.checksum);
+        self.own[4..8].copy_from_slice(&whole.finalize().to_le_bytes());
+        self.pieces()
+    }
+
+    fn pieces(&self) -> impl Iterator<Item = &[u8]> {
+        let last = self.shared.last().map_or(0, |(offset, _)| *offset);
+        let mut start = 0;
+        let pairs = self.shared.iter().flat_map(move |(offset, shared)| {
+            [
+                &self.own[std::mem::replace(&mut start, *offset)..*offset],
+                &shared[..],
+            ]
+        });
+        pairs.chain([&self.own[last..]])
     }
 
     pub(super) fn clear(&mut self) {
-        self.bytes.clear();
+        self.own.clear();
         // One large entry must not keep its memory allocated permanently.
-        self.bytes.shrink_to(2 * super::FRAME_BYTES);
+        self.own.shrink_to(2 * super::FRAME_BYTES);
+        self.shared.clear();
+        self.len = 0;
+        self.checksum.reset();
     }
 }
 
@@ -114,7 +150,7 @@ pub(super) fn at(segment: u64, bytes: &[u8], at: usize) -> Option<Found<'_>> {
         return None;
     }
     let crc = u32::from_le_bytes(head[4..8].try_into().ok()?);
-    (crc == checksum(segment, at as u64, [&bytes[at + 8..end], &[]])).then(|| Found {
+    (crc == checksum(segment, at as u64, &bytes[at + 8..end]).finalize()).then(|| Found {
         durable: u64::from_le_bytes(head[12..].try_into().expect("eight bytes")),
         records: &bytes[at + HEAD..end],
     })
@@ -128,12 +164,12 @@ pub(super) fn next_mark(bytes: &[u8], from: usize) -> Option<usize> {
         .map(|offset| from + offset)
 }
 
-fn checksum(segment: u64, at: u64, rest: [&[u8]; 2]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
+fn checksum(segment: u64, at: u64, rest: &[u8]) -> Hasher {
+    let mut hasher = Hasher::new();
     hasher.update(&segment.to_le_bytes());
     hasher.update(&at.to_le_bytes());
-    rest.iter().for_each(|piece| hasher.update(piece));
-    hasher.finalize()
+    hasher.update(rest);
+    hasher
 }
 
 /// One record of a frame.
@@ -194,10 +230,10 @@ mod tests {
     #[test]
     fn a_frame_looks_like_this() {
         let mut frame = Frame::default();
-        assert_eq!(frame.add(Space(1), b"key", Some(b"value")), 30);
-        frame.add(Space(0), b"k", None);
+        assert_eq!(frame.put(Space(1), b"key", b"val", "ue".into()), 30);
+        frame.remove(Space(0), b"k");
         frame.end_segment();
-        let bytes = frame.finish(2, 3, 258, &[]).to_vec();
+        let bytes = Vec::from_iter(frame.finish(2, 3, 258)).concat();
         let sample = [
             &b"QLOG\x84\x37\x2e\x0b\x1e\0\0\0\x02\x01\0\0\0\0\0\0"[..],
             b"\0\x01\x03\x05\0\0\0keyvalue",
@@ -227,10 +263,25 @@ mod tests {
     }
 
     #[test]
+    fn a_shared_end_of_a_value_reads_and_is_written_like_a_copied_one() {
+        let (mut sharing, mut copying) = (Frame::default(), Frame::default());
+        for (key, len) in (0_u8..).zip([SHARED_BYTES_MIN, 3, 2 * SHARED_BYTES_MIN, SHARED_BYTES_MIN]) {
+            let rest = Bytes::from(vec![key; len]);
+            let whole = [b"head", &rest[..]].concat();
+            let at = sharing.put(Space(0), &[key], b"head", rest);
+            assert_eq!(at, copying.put(Space(0), &[key], &whole, Bytes::new()));
+            assert_eq!(sharing.value(at, whole.len() as u32), whole);
+        }
+        let [shared, copied] =
+            [sharing, copying].map(|mut frame| Vec::from_iter(frame.finish(1, 0, 0)).concat());
+        assert!(shared == copied && at(1, &shared, 0).is_some());
+    }
+
+    #[test]
     fn any_flipped_bit_is_noticed() {
         let mut frame = Frame::default();
-        frame.add(Space(1), b"key", Some(b"value"));
-        let bytes = frame.finish(1, 0, 0, &[]).to_vec();
+        frame.put(Space(1), b"key", b"value", Bytes::new());
+        let bytes = Vec::from_iter(frame.finish(1, 0, 0)).concat();
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
