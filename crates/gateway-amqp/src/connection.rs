@@ -1,6 +1,6 @@
 //! The loop of an open connection, and the opening and closing of its channels.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,15 +20,13 @@ use crate::consume::Consumer;
 use crate::error::{Code, Fault, Refusal, Result};
 use crate::frame::{self, Frame, Payload};
 use crate::handshake::{Opened, Peer};
-use crate::publish::{InFlight, wait_for_answer};
+use crate::in_flight::InFlight;
 use crate::running::Running;
 use crate::settlements::{Decision, Settlements, counted_requeues, settlement};
 use crate::stream::Streams;
 use crate::timeout::Timer;
 use crate::wire::Wire;
 
-/// Publishes of one connection that wait for their answer; beyond, the socket is not read.
-pub(crate) const IN_FLIGHT_MAX: usize = 2048;
 /// How long a connection that is closed for a fault waits for the release of what it held.
 const RELEASE_WITHIN: Duration = Duration::from_secs(1);
 /// How long a channel that is closed for an error waits for the confirms of shards.
@@ -49,8 +47,7 @@ pub(crate) struct Connection {
     pub(crate) last_consumer_number: u16,
     /// Limits the bytes of the messages that running methods have read. The first such method creates it.
     pub(crate) content_bytes: Option<Arc<Semaphore>>,
-    /// In the order in which they are confirmed. Those of one channel are oldest first.
-    pub(crate) in_flight: VecDeque<InFlight>,
+    pub(crate) in_flight: InFlight,
     pub(crate) settlements: Settlements,
     pub(crate) timeout_timer: Timer,
     /// See [`may_hold_more`](crate::stream::may_hold_more).
@@ -74,7 +71,7 @@ impl Connection {
             starting: Vec::new(),
             content_bytes: None,
             last_consumer_number: 0,
-            in_flight: VecDeque::new(),
+            in_flight: InFlight::default(),
             settlements: Settlements::default(),
             timeout_timer: Timer::default(),
             room_timer: Timer::default(),
@@ -84,6 +81,7 @@ impl Connection {
 
     pub(crate) async fn run(mut self) {
         let Err(fault) = self.serve().await;
+        self.in_flight.submit_last(&self.handle).await;
         self.running.stop().await;
         self.streams.stop().await;
         self.settlements
@@ -125,22 +123,28 @@ impl Connection {
                 && let Some(frame) = self.next_frame()?
             {
                 let channel = frame.channel;
-                let result = self.on_frame(frame).await;
-                self.close_channel_on_error(channel, result).await?;
+                if let Err(fault) = self.on_frame(frame).await {
+                    self.submit_run().await?;
+                    Box::pin(self.on_fault(channel, fault)).await?;
+                }
                 self.finish_methods()?;
+            }
+            if self.in_flight.has_run() {
+                self.submit_run().await?;
+                // A refusal leaves confirms and a close to send, and may have freed deferred frames.
+                continue;
             }
             self.deliver()?;
             self.wire.socket.retained = self.retained_bytes();
             waiting.set(self.running.bytes());
             self.settlements.flush_if_due(&self.handle);
-            let (has_in_flight, is_idle) = (!self.in_flight.is_empty(), self.running.is_idle());
-            let may_read = self.in_flight.len() < IN_FLIGHT_MAX
-                && self.running.may_read()
-                && (is_idle || !has_input_ended);
+            let is_idle = self.running.is_idle();
+            let may_read =
+                !self.in_flight.is_full() && self.running.may_read() && (is_idle || !has_input_ended);
             let can_deliver = self.wire.can_deliver();
             let are_channels_apart = self.channels.len() > 1 && self.handle.may_answer_out_of_order();
             tokio::select! {
-                () = wait_for_answer(&mut self.in_flight, are_channels_apart), if has_in_flight => {}
+                () = self.in_flight.wait_for_first(are_channels_apart) => {}
                 () = self.running.wait(), if !is_idle => {}
                 () = self.streams.wait() => {}
                 () = self.settlements.wait() => {}
@@ -181,6 +185,9 @@ impl Connection {
     }
 
     async fn on_method(&mut self, id: u16, payload: &Bytes) -> Result<()> {
+        if frame::method_id(payload) != frame::BASIC_PUBLISH {
+            self.submit_run().await?;
+        }
         let decoded = self.reserve(frame::method_decoding(payload)).await?;
         let method = frame::method(payload)?;
         let is_nowait = frame::is_nowait(&method);
@@ -236,6 +243,7 @@ impl Connection {
                 () = std::future::ready(()) => {}
             }
             // Publishes and methods hold memory until they are answered here, and may wait for these acks.
+            self.submit_run().await?;
             self.flush_settlements();
             self.answer_publishes(true).await?;
             self.finish_all_methods().await?;
@@ -328,15 +336,15 @@ impl Connection {
     }
 
     /// Passes on what ends the connection. Any other refusal closes the channel, after the confirms that it is owed.
-    async fn close_channel_on_error(&mut self, id: u16, result: Result<()>) -> Result<()> {
-        match result {
-            Err(Fault::Refused(refusal)) if !refusal.is_fatal => {
+    pub(crate) async fn on_fault(&mut self, id: u16, fault: Fault) -> Result<()> {
+        match fault {
+            Fault::Refused(refusal) if !refusal.is_fatal => {
                 if self.channel(id)?.unanswered > 0 {
-                    Box::pin(self.answer_publishes_before_close()).await?;
+                    self.answer_publishes_before_close().await?;
                 }
                 self.close_channel(id, refusal)
             }
-            result => result.or_else(|fault| self.running.fail(id, fault)),
+            fault => self.running.fail(id, fault),
         }
     }
 

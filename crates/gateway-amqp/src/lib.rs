@@ -14,6 +14,7 @@
 //! | `channel` | the state of one channel |
 //! | `topology` | exchanges, queues and bindings |
 //! | `publish` | publishes, confirms, returns |
+//! | `in_flight` | the publishes that wait for their outcome, in runs |
 //! | `transaction` | `tx.select`, commits, rollbacks |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
 //! | `settlements` | the settlements that wait for a command, and automatic acks |
@@ -34,6 +35,7 @@ mod consume;
 mod error;
 mod frame;
 mod handshake;
+mod in_flight;
 mod properties;
 mod publish;
 mod running;

@@ -1,6 +1,6 @@
 //! Message properties, and the reply codes for wrong ones.
 
-use quorate_rabbitmq::message::Error;
+use quorate_rabbitmq::message::{Error, Undecodable};
 pub(crate) use quorate_rabbitmq::message::{Inbound, Outbound, PropertyList, inbound, outbound, parse_table};
 
 use crate::error::{Code, Fault};
@@ -11,7 +11,13 @@ impl From<Error> for Fault {
             Error::Invalid(_) | Error::ForeignUser(_) | Error::HeadersTooLarge(_) => {
                 Code::PreconditionFailed.because(error)
             }
-            Error::Malformed | Error::NestedTooDeeply => Code::FrameError.because(error),
+            Error::Undecodable(error) => error.into(),
         }
+    }
+}
+
+impl From<Undecodable> for Fault {
+    fn from(error: Undecodable) -> Self {
+        Code::FrameError.because(error)
     }
 }

@@ -1,10 +1,5 @@
 //! Publishes, with their confirms and returns.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::future::poll_fn;
-use std::pin::pin;
-use std::task::Poll;
-
 use amq_protocol::protocol::{basic, confirm};
 use amq_protocol::types::ShortString;
 use bytes::Bytes;
@@ -12,9 +7,9 @@ use quorate_node::BrokerError;
 use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::connection::{ChannelMode, Connection as Handle, Pending};
-use quorate_node::memory::{Charge, Decoding};
-use quorate_node::types::{ExchangeName, Rejection, Reply, Target};
+use quorate_node::connection::{ChannelMode, Connection as Handle};
+use quorate_node::memory::Decoding;
+use quorate_node::types::{ExchangeName, Rejection, Target};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::exchanges;
 
@@ -22,6 +17,7 @@ use crate::channel::{Header, Incoming, Mode};
 use crate::connection::{Connection, check};
 use crate::error::{Code, Fault, Result};
 use crate::frame::{self, BASIC_PUBLISH};
+use crate::in_flight::{Outcome, Receipt, Refused};
 use crate::properties::{self, Inbound, PropertyList};
 use crate::wire::Wire;
 
@@ -31,23 +27,6 @@ const BUFFERED_BYTES_MIN: usize = 2 * BODY_BYTES_MAX + (1 << 20);
 const BUFFERED_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
 /// Bytes of a publish in a transaction, without its headers and its body.
 const PUBLISH_BYTES: usize = 512;
-
-/// A publish that waits for its answer.
-pub(crate) struct InFlight {
-    /// In AMQP 1.0, the number of its link.
-    pub(crate) channel: u16,
-    /// In confirm mode. In AMQP 1.0, the id of an unsettled delivery.
-    pub(crate) number: Option<u64>,
-    /// None if it went straight to a queue.
-    pub(crate) exchange: Option<ExchangeName>,
-    /// In AMQP 1.0, it is a direct reply, which is accepted also if its requester has gone.
-    pub(crate) is_reply: bool,
-    returnable: Option<Box<Returnable>>,
-    pending: Pending,
-    /// The command has a copy of them if an exchange may read them.
-    _headers: Option<Charge>,
-    answer: Option<Result<Reply, BrokerError>>,
-}
 
 /// A mandatory message, until it is known to have a route.
 pub(crate) struct Returnable {
@@ -63,74 +42,6 @@ struct Confirms {
     ack: basic::Ack,
 }
 
-impl InFlight {
-    pub(crate) fn new(
-        channel: u16,
-        number: Option<u64>,
-        exchange: Option<ExchangeName>,
-        pending: Pending,
-        headers: Option<Charge>,
-    ) -> Self {
-        Self {
-            channel,
-            number,
-            exchange,
-            is_reply: false,
-            returnable: None,
-            pending,
-            _headers: headers,
-            answer: None,
-        }
-    }
-
-    /// Cancel-safe.
-    pub(crate) async fn wait(&mut self) {
-        if self.answer.is_none() {
-            self.answer = Some((&mut self.pending).await);
-        }
-    }
-
-    pub(crate) fn take_answer(&mut self) -> Option<Result<Reply, BrokerError>> {
-        self.answer.take().or_else(|| self.pending.try_take())
-    }
-}
-
-/// Waits until the first publish has its answer. With `are_channels_apart`, the answered publishes of a channel move ahead of those
-/// that other channels wait for, so that one shard does not delay the confirms of all. Cancel-safe.
-pub(crate) async fn wait_for_answer(in_flight: &mut VecDeque<InFlight>, are_channels_apart: bool) {
-    if !are_channels_apart {
-        return in_flight[0].wait().await;
-    }
-    poll_fn(|context| {
-        let (mut waiting_channels, mut has_answer) = (BTreeSet::new(), false);
-        let mut last_waiting = None;
-        for publish in in_flight.iter_mut() {
-            if last_waiting == Some(publish.channel) || waiting_channels.contains(&publish.channel) {
-                last_waiting = Some(publish.channel);
-            } else if pin!(publish.wait()).poll(context).is_ready() {
-                has_answer = true;
-            } else {
-                waiting_channels.insert(publish.channel);
-            }
-        }
-        if !has_answer {
-            return Poll::Pending;
-        }
-        if in_flight[0].answer.is_none() {
-            waiting_channels.clear();
-            let (answered, waiting): (VecDeque<_>, VecDeque<_>) = in_flight.drain(..).partition(|publish| {
-                if publish.answer.is_none() {
-                    waiting_channels.insert(publish.channel);
-                }
-                !waiting_channels.contains(&publish.channel)
-            });
-            in_flight.extend(answered.into_iter().chain(waiting));
-        }
-        Poll::Ready(())
-    })
-    .await;
-}
-
 impl Connection {
     pub(crate) async fn on_publish(&mut self, id: u16, method: basic::Publish) -> Result<()> {
         if method.immediate {
@@ -139,14 +50,18 @@ impl Connection {
         // Acks free the room that a blocked publish waits for.
         self.flush_settlements();
         if self.wire.is_blocked(self.peer.understands_blocked)? {
+            self.submit_run().await?;
             Box::pin(self.finish_all_methods()).await?;
             self.wire.wait_until_open().await?;
         }
-        self.channel(id)?.incoming = Some(Box::new(Incoming {
-            method,
-            header: None,
-            body: Vec::new(),
-        }));
+        let channel = self.channel(id)?;
+        channel.incoming = (!channel.is_closing).then(|| {
+            Box::new(Incoming {
+                method,
+                header: None,
+                body: Vec::new(),
+            })
+        });
         Ok(())
     }
 
@@ -232,7 +147,7 @@ impl Connection {
         let (bytes, user) = (header.bytes(), self.handle.client().user.clone());
         // It is copied for the log, and once more if it may be returned.
         let copies = Decoding::bytes((1 + usize::from(method.mandatory)) * bytes);
-        let mut decoded = self
+        let decoded = self
             .reserve(frame::properties_decoding(&header.encoded) + copies)
             .await?;
         let channel = self.channel(id)?;
@@ -270,15 +185,21 @@ impl Connection {
         } = inbound?;
         let headers_bytes = publication.headers_memory_bytes();
         let (exchange, key) = (method.exchange.as_str(), method.routing_key.as_str());
-        let target = target(
-            &mut self.wire,
-            &self.handle,
-            exchange,
-            key,
-            extra_keys,
-            is_transactional,
-        )
-        .await?;
+        let is_direct = exchange.is_empty() && extra_keys.is_empty() && !is_transactional;
+        let target = match self.in_flight.run_to(key).filter(|_| is_direct) {
+            Some(target) => target,
+            None => {
+                target(
+                    &mut self.wire,
+                    &self.handle,
+                    exchange,
+                    key,
+                    extra_keys,
+                    is_transactional,
+                )
+                .await?
+            }
+        };
         let content = &mut publication.content;
         if is_transactional || method.mandatory {
             // They are kept for long, and a slice would keep its whole buffer.
@@ -293,12 +214,13 @@ impl Connection {
                 body: content.body.clone(),
             })
         });
-        let publish = Publish {
-            id: None,
-            target,
-            messages: vec![publication],
-        };
+        if !self.in_flight.takes(id, &target, &publication) {
+            self.submit_run().await?;
+        }
         let channel = self.channel(id)?;
+        if channel.is_closing {
+            return Ok(());
+        }
         let number = match &mut channel.mode {
             Mode::Plain => None,
             Mode::Confirm { published } => {
@@ -308,44 +230,66 @@ impl Connection {
             }
             Mode::Transaction(transaction) => {
                 let bytes = bytes + headers_bytes + PUBLISH_BYTES;
+                let publish = Publish {
+                    id: None,
+                    target,
+                    messages: vec![publication],
+                };
                 transaction.publishes.push((publish, returnable));
                 transaction.bytes += bytes;
                 self.buffered_bytes += bytes;
                 return Ok(());
             }
         };
-        let exchange = publish.target.exchange().cloned();
-        // Pinned here, because `during` would copy the large future.
-        let pending = self
-            .wire
-            .during(pin!(self.handle.offer_on(id, publish)))
-            .await??;
-        if let Some(decoded) = &mut decoded {
-            decoded.shrink_to(headers_bytes);
-        }
-        self.channel(id)?.unanswered += 1;
-        self.in_flight.push_back(InFlight {
+        channel.unanswered += 1;
+        let receipt = Receipt {
+            channel: id,
+            number,
+            exchange: target.exchange().cloned(),
+            is_reply: false,
             returnable,
-            ..InFlight::new(id, number, exchange, pending, decoded)
-        });
+            decoded: decoded.map(|charge| (charge, headers_bytes)),
+        };
+        if !self.in_flight.add(&self.handle, target, publication, receipt) {
+            self.submit_run().await?;
+        }
         Ok(())
     }
 
-    /// Sends the confirms and returns of the publishes that are answered. With `all`, waits until every one is.
+    /// Submits the [run](crate::in_flight) of publishes, if there is one. A refusal closes its channel.
+    pub(crate) async fn submit_run(&mut self) -> Result<()> {
+        if !self.in_flight.has_run() {
+            return Ok(());
+        }
+        // Boxed, because many steps of the connection call this.
+        Box::pin(async {
+            let Err(Refused { receipts, error }) =
+                self.in_flight.submit(&mut self.wire, &self.handle).await?
+            else {
+                return Ok(());
+            };
+            let id = receipts[0].channel;
+            self.channel(id)?.unanswered -= receipts.len();
+            self.running.may_resume = true;
+            self.on_fault(id, Fault::from(error).at(BASIC_PUBLISH)).await
+        })
+        .await
+    }
+
+    /// Sends the confirms and returns of the submitted publishes that are answered. With `all`, waits until every one is.
     pub(crate) async fn answer_publishes(&mut self, all: bool) -> Result<()> {
-        // Different shards answer in any order.
-        for publish in self.in_flight.iter_mut().rev().filter(|_| all) {
-            self.wire.during(publish.wait()).await?;
+        if all {
+            self.wire.during(self.in_flight.wait_for_all()).await?;
         }
         let mut confirms = None;
-        while let Some(answer) = self.in_flight.front_mut().and_then(InFlight::take_answer) {
-            let InFlight {
+        while let Some((receipt, outcome)) = self.in_flight.take_answered() {
+            let Receipt {
                 channel,
                 number,
                 exchange,
                 returnable,
                 ..
-            } = self.in_flight.pop_front().expect("it has an answer");
+            } = receipt;
             self.running.may_resume = true;
             let state = self.channel(channel)?;
             state.unanswered -= 1;
@@ -353,27 +297,25 @@ impl Connection {
             if state.is_closing {
                 continue;
             }
-            let is_routed = match answer {
-                Ok(Reply::Published(published)) => published.unroutable.is_empty(),
-                Ok(Reply::Overflowed(_)) | Err(BrokerError::Rejected(Rejection::QueueFull { .. })) => {
+            match outcome {
+                Outcome::Routed => {}
+                Outcome::Unroutable => {
+                    if returnable.is_some() {
+                        // Clients take a return for that of the oldest publish that is not confirmed.
+                        self.send_confirms(confirms.take());
+                    }
+                    self.drop_or_return(channel, exchange.as_ref(), returnable);
+                }
+                Outcome::Full(_) => {
                     self.send_confirms(confirms.take());
                     self.send_nack(channel, number);
                     continue;
                 }
-                Ok(_) => true,
-                Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => false,
-                Err(error) => {
+                Outcome::Failed(error) => {
                     self.send_confirms(confirms.take());
                     self.refuse_publish(channel, error)?;
                     continue;
                 }
-            };
-            if !is_routed {
-                if returnable.is_some() {
-                    // Clients take a return for that of the oldest publish that is not confirmed.
-                    self.send_confirms(confirms.take());
-                }
-                self.drop_or_return(channel, exchange.as_ref(), returnable);
             }
             if let Some(delivery_tag) = number {
                 self.handle.counter().add(Count::Confirmed, 1);

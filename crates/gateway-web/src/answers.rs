@@ -85,9 +85,9 @@ impl Answers {
         self.send_settlements().await;
     }
 
-    pub(crate) async fn into_known(mut self) -> Vec<Answer> {
-        self.finish().await;
-        self.known
+    /// Removes the answers that are known, in order.
+    pub(crate) fn take_known(&mut self) -> impl Iterator<Item = Answer> {
+        self.known.drain(..)
     }
 
     /// Sends them as one command.

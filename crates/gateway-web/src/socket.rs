@@ -187,14 +187,15 @@ impl Connection {
             let Ok(Some(request)) = &next else { break };
             let (id, begun) = frames.during(self.begin(request, &mut answers)).await;
             frames.during(answers.add(id, begun)).await;
+            // In an outage each further request can take long.
+            answers.take_known().for_each(|answer| frames.send(&answer));
             next = match self.login.is_some() && count < REQUESTS_AT_ONCE {
                 true => frames.take_buffered(),
                 false => Ok(None),
             };
         }
-        for answer in frames.during(answers.into_known()).await {
-            frames.send(&answer);
-        }
+        frames.during(answers.finish()).await;
+        answers.take_known().for_each(|answer| frames.send(&answer));
         next.map(drop)
     }
 

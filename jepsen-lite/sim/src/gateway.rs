@@ -300,7 +300,7 @@ fn settle(token: &str, settlement: protocol::Settlement) -> Settlement {
 
 fn delivery(leased: &Leased, content: &Content, lease: Millis, offset: WallOffset) -> history::Delivery {
     let unless_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let dead = leased.dead_letter.as_ref();
+    let dead = leased.dead_letter.as_deref();
     history::Delivery {
         queue: leased.queue.to_string(),
         message: message_id(leased.message),

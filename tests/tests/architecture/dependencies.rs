@@ -24,8 +24,15 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "quorate-node",
-        &["quorate-core", "quorate-proto", "quorate-raft", "quorate-tls"],
+        &[
+            "quorate-amqp-properties",
+            "quorate-core",
+            "quorate-proto",
+            "quorate-raft",
+            "quorate-tls",
+        ],
     ),
+    ("quorate-amqp-properties", &[]),
     (
         "quorate-gateway-grpc",
         &[
@@ -35,7 +42,10 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-rabbitmq",
         ],
     ),
-    ("quorate-rabbitmq", &["quorate-node", "quorate-values"]),
+    (
+        "quorate-rabbitmq",
+        &["quorate-amqp-properties", "quorate-node", "quorate-values"],
+    ),
     ("quorate-gateway-amqp", &["quorate-node", "quorate-rabbitmq"]),
     ("quorate-gateway-http", &["quorate-node", "quorate-rabbitmq"]),
     ("quorate-gateway-line", &["quorate-node"]),

@@ -553,7 +553,7 @@ impl Queue {
             leased_until: lease.until,
             published_at: record.published_at,
             last_error: record.last_error().to_owned(),
-            dead_letter: record.dead_letter().cloned(),
+            dead_letter: record.dead_letter().cloned().map(Box::new),
         }
     }
 }

@@ -80,8 +80,8 @@ pub struct Leased {
     pub published_at: Timestamp,
     /// The error of the last failed attempt; empty if none was given.
     pub last_error: String,
-    /// Where it comes from, if it was dead-lettered into this queue.
-    pub dead_letter: Option<DeadLetter>,
+    /// Where it comes from, if it was dead-lettered into this queue. Boxed, because it would double the size of every effect.
+    pub dead_letter: Option<Box<DeadLetter>>,
 }
 
 impl Leased {

@@ -129,7 +129,7 @@ pub enum Change {
 }
 
 /// Who holds a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LeasedBy {
     /// The client that pulled it; None if the request had no id.
     Puller(Option<ClientId>),

@@ -151,6 +151,8 @@ pub struct StateMachine {
     pub(crate) events: Vec<Event>,
     /// The number of events of the previous entry, as a capacity hint.
     pub(crate) events_before: usize,
+    /// The same for its effects.
+    pub(crate) effects_before: usize,
     /// Copies that dead-letter exchanges have fanned out in the current entry.
     pub(crate) copies: usize,
     /// Changes of `usage.bytes`, other than by publishes, since the current entry [measured](Self::measure_quotas) them.
@@ -243,7 +245,7 @@ impl StateMachine {
             self.dirty_queues.insert(queue);
         }
         self.events.reserve(self.events_before);
-        self.effects.reserve(contents.len());
+        self.effects.reserve(self.effects_before);
         self.process_due();
 
         let mut outcomes = Vec::with_capacity(requests.len());
@@ -273,6 +275,7 @@ impl StateMachine {
             self.keep_unfinished(queues);
         }
         self.events_before = self.events.len();
+        self.effects_before = self.effects.len();
 
         let applied = Applied {
             outcomes,

@@ -124,6 +124,15 @@ impl StateMachine {
         growing.map(|queue| &queue.head.name).collect()
     }
 
+    /// Whether a queue has neither a length limit nor a byte quota. With one, it may have room for only some messages of a publish.
+    #[must_use]
+    pub fn is_unlimited(&self, queue: &QueueName) -> bool {
+        let settings = self.settings(queue);
+        settings.is_some_and(|settings| {
+            !settings.limits_length() && !self.counts_toward_byte_quota(queue, settings)
+        })
+    }
+
     /// See [`Command::Offer`](crate::command::Command::Offer).
     pub(crate) fn offer(&mut self, publish: &Publish, first: u32, contents: &[u32]) -> Outcome {
         match self.publish(publish, first, contents) {
@@ -133,14 +142,21 @@ impl StateMachine {
             Err(Rejection::QueueNotFound(queue)) => {
                 let exchange = ExchangeName::join(queue.vhost(), DEFAULT_EXCHANGE).ok();
                 let name = exchange.filter(|name| self.exchanges.names.contains_key(name));
-                let name = name.ok_or(Rejection::QueueNotFound(queue))?;
-                let (target, messages) = (
-                    Target::Exchange {
-                        name,
-                        mandatory: false,
-                    },
-                    publish.messages.clone(),
-                );
+                let name = name.ok_or_else(|| Rejection::QueueNotFound(queue.clone()))?;
+                let target = Target::Exchange {
+                    name,
+                    mandatory: false,
+                };
+                let mut messages = publish.messages.clone();
+                // The proposer may leave out a key that is the queue's name.
+                for message in &mut messages {
+                    message.routing_fields.get_or_insert_with(|| {
+                        Box::new(RoutingFields {
+                            routing_key: queue.as_str().to_owned(),
+                            ..RoutingFields::default()
+                        })
+                    });
+                }
                 self.publish(&Publish { target, messages }, first, contents)
                     .map(Reply::Published)
             }

@@ -19,9 +19,9 @@ use super::link::{Finish, Link, LinkId, Release};
 use super::publish::Received;
 use super::session::Session;
 use super::sole;
-use crate::connection::{IN_FLIGHT_MAX, end_session};
+use crate::connection::end_session;
 use crate::error::{Fault, Result};
-use crate::publish::{InFlight, wait_for_answer};
+use crate::in_flight::InFlight;
 use crate::settlements::Settlements;
 use crate::timeout::Timer;
 use crate::wire::{PROBE_BLOCKED_EVERY, Wire};
@@ -62,7 +62,7 @@ pub(super) struct Connection {
     pub(super) operations: usize,
     /// The messages that arrived while the connection was blocked, in order.
     pub(super) blocked: VecDeque<Received>,
-    pub(super) in_flight: VecDeque<InFlight>,
+    pub(super) in_flight: InFlight,
     pub(super) settlements: Settlements,
     /// The size of the messages whose last transfer has not arrived.
     pub(super) partial_bytes: usize,
@@ -99,7 +99,7 @@ impl Connection {
             tasks,
             operations: 0,
             blocked: VecDeque::new(),
-            in_flight: VecDeque::new(),
+            in_flight: InFlight::default(),
             settlements: Settlements::default(),
             partial_bytes: 0,
             waiting_bytes: 0,
@@ -110,6 +110,7 @@ impl Connection {
 
     pub(super) async fn run(mut self) {
         let Err(fault) = self.serve().await;
+        self.in_flight.submit_last(&self.handle).await;
         self.tasks.shutdown().await;
         self.settlements
             .finish(&mut self.wire, &self.handle, &fault)
@@ -150,10 +151,9 @@ impl Connection {
                 () = std::future::ready(()) => {}
             }
             // Publishes hold memory until they are answered here, and may wait for these acks.
+            self.submit_run().await?;
             self.settlements.flush(&self.handle);
-            for publish in self.in_flight.iter_mut().rev() {
-                self.wire.during(publish.wait()).await?;
-            }
+            self.wire.during(self.in_flight.wait_for_all()).await?;
             self.answer_publishes()?;
             Ok(Some(self.wire.during(account.reserve_decoded(decoding)).await??))
         })
@@ -180,6 +180,7 @@ impl Connection {
             {
                 self.on_frame(frame).await?;
             }
+            self.submit_run().await?;
             if self.is_closing && self.in_flight.is_empty() && self.blocked.is_empty() {
                 return Err(Fault::ClosedByClient);
             }
@@ -191,10 +192,10 @@ impl Connection {
             waiting.set(self.waiting_bytes);
             queued.set(self.queued_bytes);
             let may_read = self.may_read();
-            let (can_deliver, has_in_flight) = (self.can_deliver(), !self.in_flight.is_empty());
+            let can_deliver = self.can_deliver();
             let are_links_apart = self.links.len() > 1 && self.handle.may_answer_out_of_order();
             tokio::select! {
-                () = wait_for_answer(&mut self.in_flight, are_links_apart), if has_in_flight => {}
+                () = self.in_flight.wait_for_first(are_links_apart) => {}
                 Some(joined) = self.tasks.join_next() => self.finish_task(joined)?,
                 () = self.settlements.wait() => {}
                 () = self.timeout_timer.wait() => self.stop_timed_out_consumers(),
@@ -220,7 +221,7 @@ impl Connection {
         let has_space = || self.wire.socket.control().account().has_space(Use::Work, 1);
         !self.is_closing
             && self.operations < OPERATIONS_MAX
-            && self.in_flight.len() < IN_FLIGHT_MAX
+            && !self.in_flight.is_full()
             && (self.blocked.is_empty() || self.waiting_bytes < BLOCKED_BYTES_MAX && has_space())
     }
 
@@ -232,10 +233,14 @@ impl Connection {
             )
         });
         if let Some(disposition) = Disposition::parse(frame.item()?)? {
+            self.submit_run().await?;
             return self.on_disposition(session?, disposition);
         }
         let decoded = self.reserve(frame.decoding()?).await?;
         let (performative, payload) = frame.decode(VALUES_MAX)?;
+        if !matches!(performative, Performative::Transfer(_)) {
+            self.submit_run().await?;
+        }
         match performative {
             Performative::Transfer(transfer) => {
                 drop(decoded);

@@ -1,16 +1,13 @@
 //! The transfers of publishers, their credit, and their outcomes.
 
-use std::pin::pin;
-
 use bytes::Bytes;
 use fe2o3_amqp_types::definitions;
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Rejected, Released};
 use fe2o3_amqp_types::performatives::Transfer;
-use quorate_node::BrokerError;
 use quorate_node::activity::Count;
-use quorate_node::broker::Publish;
+use quorate_node::broker::Publication;
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::types::{Rejection, Reply};
+use quorate_node::types::Target;
 use quorate_rabbitmq::amqp1::address::Address;
 use quorate_rabbitmq::amqp1::{Message, SECTIONS_BYTES_MAX, Sections};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
@@ -24,7 +21,8 @@ use super::error::{
 };
 use super::link::{Ending, LinkId, Role};
 use crate::error::{Code, Fault, Result};
-use crate::publish::{InFlight, buffered_bytes_max, target};
+use crate::in_flight::{Outcome, Receipt, Refused};
+use crate::publish::{buffered_bytes_max, target};
 use crate::topology::REPLY_TO;
 
 /// The max-message-size of a publisher's link.
@@ -63,7 +61,7 @@ pub(super) struct Received {
 }
 
 /// Accepted deliveries of one session whose ids follow one another, and go in one disposition.
-struct Run {
+struct Accepts {
     session: u16,
     first: u32,
     last: u32,
@@ -101,6 +99,7 @@ impl Connection {
         }) = &link.role
         {
             let name = name.clone();
+            self.submit_run().await?;
             return self.on_request(id, &name, received.delivery_id, &received.encoded);
         }
         link.waits += 1;
@@ -239,28 +238,65 @@ impl Connection {
             encoded,
         }: Received,
     ) -> Result<()> {
-        // No message overtakes one that was refused.
-        if !matches!(self.link(id).ending, Some(Ending::Refused(_))) {
-            match self.offer(id, delivery_id, encoded).await {
-                Ok(in_flight) => {
-                    self.in_flight.push_back(in_flight);
-                    return Ok(());
+        if self.is_refused(id) {
+            self.end_wait(id);
+            return Ok(());
+        }
+        let read = self.read_message(id, delivery_id, encoded).await;
+        if !matches!(&read, Ok((target, message, _)) if self.in_flight.takes(id.0, target, message)) {
+            self.submit_run().await?;
+        }
+        match read {
+            _ if self.is_refused(id) => {}
+            Ok((target, message, receipt)) => {
+                if !self.in_flight.add(&self.handle, target, message, receipt) {
+                    self.submit_run().await?;
                 }
-                Err(fault) => self.refuse_publish(id, delivery_id, fault)?,
+                return Ok(());
             }
+            Err(fault) => self.refuse_publish(id, delivery_id, fault)?,
         }
         self.end_wait(id);
         Ok(())
     }
 
-    async fn offer(&mut self, id: LinkId, delivery_id: Option<u32>, encoded: Bytes) -> Result<InFlight> {
+    /// Submits the [run](crate::in_flight) of publishes, if there is one.
+    pub(super) async fn submit_run(&mut self) -> Result<()> {
+        if !self.in_flight.has_run() {
+            return Ok(());
+        }
+        // Boxed, because many steps of the connection call this.
+        let submitted = Box::pin(self.in_flight.submit(&mut self.wire, &self.handle)).await?;
+        let Err(Refused { receipts, error }) = submitted else {
+            return Ok(());
+        };
+        for (id, delivery_id) in receipts.iter().map(delivery_of) {
+            if !self.is_refused(id) {
+                self.refuse_publish(id, delivery_id, error.clone().into())?;
+            }
+            self.end_wait(id);
+        }
+        Ok(())
+    }
+
+    /// No message overtakes one that was refused.
+    fn is_refused(&mut self, id: LinkId) -> bool {
+        matches!(self.link(id).ending, Some(Ending::Refused(_)))
+    }
+
+    async fn read_message(
+        &mut self,
+        id: LinkId,
+        delivery_id: Option<u32>,
+        encoded: Bytes,
+    ) -> Result<(Target, Publication, Receipt)> {
         // Acks free the room that a publish may wait for.
         self.settlements.flush(&self.handle);
         let malformed = |problem| refuse(DECODE_ERROR, problem);
         let sections = Sections::scan(encoded)
             .and_then(Sections::publishable)
             .map_err(malformed)?;
-        let mut decoded = self.reserve(sections.decoding()).await?;
+        let decoded = self.reserve(sections.decoding()).await?;
         let message = sections.decode().map_err(malformed)?;
         let (handle, link) = (&self.handle, &self.links[&id]);
         self.sessions[&link.session].status.note_publish();
@@ -300,50 +336,40 @@ impl Connection {
         } = inbound.map_err(|error| match error {
             message::Error::ForeignUser(_) => refuse(UNAUTHORIZED_ACCESS, error),
             message::Error::Invalid(_) | message::Error::HeadersTooLarge(_) => refuse(INVALID_FIELD, error),
-            message::Error::Malformed | message::Error::NestedTooDeeply => refuse(DECODE_ERROR, error),
+            message::Error::Undecodable(_) => refuse(DECODE_ERROR, error),
         })?;
         let headers_bytes = publication.headers_memory_bytes();
         let target = target(&mut self.wire, handle, exchange, key, extra_keys, false).await?;
-        let exchange = target.exchange().cloned();
-        let publish = Publish {
-            id: None,
-            target,
-            messages: vec![publication],
+        let receipt = Receipt {
+            channel: id.0,
+            number: delivery_id.map(u64::from),
+            exchange: target.exchange().cloned(),
+            is_reply,
+            returnable: None,
+            decoded: decoded.map(|charge| (charge, headers_bytes)),
         };
-        // Pinned here, because `during` would copy the large future.
-        let pending = self.wire.during(pin!(handle.offer_on(id.0, publish))).await??;
-        if let Some(decoded) = &mut decoded {
-            decoded.shrink_to(headers_bytes);
-        }
-        let mut in_flight = InFlight::new(id.0, delivery_id.map(u64::from), exchange, pending, decoded);
-        in_flight.is_reply = is_reply;
-        Ok(in_flight)
+        Ok((target, publication, receipt))
     }
 
     /// Sends the outcomes of the publishes that are answered.
     pub(super) fn answer_publishes(&mut self) -> Result<()> {
-        let mut run = None;
-        while let Some(answer) = self.in_flight.front_mut().and_then(InFlight::take_answer) {
-            let publish = self.in_flight.pop_front().expect("it has an answer");
-            let (id, delivery_id) = (
-                LinkId(publish.channel),
-                publish.number.map(|number| number as u32),
-            );
+        let mut accepts = None;
+        while let Some((publish, outcome)) = self.in_flight.take_answered() {
+            let (id, delivery_id) = delivery_of(&publish);
             let link = self.link(id);
             let (session, is_ending) = (link.session, link.ending.is_some());
-            let is_accepted = match &answer {
-                Ok(Reply::Published(published)) => published.unroutable.is_empty() || publish.is_reply,
-                Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => publish.is_reply,
-                Ok(Reply::Overflowed(_)) | Err(_) => false,
-                Ok(_) => true,
+            let is_accepted = match outcome {
+                Outcome::Routed => true,
+                Outcome::Unroutable => publish.is_reply,
+                Outcome::Full(_) | Outcome::Failed(_) => false,
             };
             if let Some(delivery_id) = delivery_id.filter(|_| is_accepted) {
                 self.handle.counter().add(Count::Confirmed, 1);
-                let continued = run.take_if(|run: &mut Run| {
-                    run.session == session && run.last.checked_add(1) == Some(delivery_id)
+                let continued = accepts.take_if(|accepts: &mut Accepts| {
+                    accepts.session == session && accepts.last.checked_add(1) == Some(delivery_id)
                 });
-                let first = continued.map_or(delivery_id, |run| run.first);
-                self.accept(run.replace(Run {
+                let first = continued.map_or(delivery_id, |accepts| accepts.first);
+                self.accept(accepts.replace(Accepts {
                     session,
                     first,
                     last: delivery_id,
@@ -351,15 +377,14 @@ impl Connection {
             }
             // An outcome must precede the detach of its link.
             if is_ending || !is_accepted {
-                self.accept(run.take());
+                self.accept(accepts.take());
             }
-            match answer {
-                _ if is_accepted => {}
-                Ok(Reply::Overflowed(_)) | Err(BrokerError::Rejected(Rejection::QueueFull { .. })) => {
-                    let queue = match (&answer, self.route(id)) {
-                        (Err(BrokerError::Rejected(Rejection::QueueFull { queue, .. })), _) => {
-                            Some(queue.as_str())
-                        }
+            match outcome {
+                Outcome::Routed => {}
+                Outcome::Unroutable if is_accepted => {}
+                Outcome::Full(named) => {
+                    let queue = match (&named, self.route(id)) {
+                        (Some(queue), _) => Some(queue.as_str()),
                         (_, Some(Route::Fixed(Address::Queue(queue)))) => Some(queue.as_str()),
                         _ => None,
                     };
@@ -378,7 +403,7 @@ impl Connection {
                         }),
                     );
                 }
-                Ok(_) | Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => {
+                Outcome::Unroutable => {
                     let (counter, vhost) = (self.handle.counter(), &self.handle.client().vhost);
                     counter.unroutable(vhost, publish.exchange.as_ref(), delivery_id.is_some());
                     self.send_outcome(id, delivery_id, DeliveryState::Released(Released {}));
@@ -390,14 +415,14 @@ impl Connection {
                     }
                 }
                 // It gets no outcome, and its shard refuses the link's later messages.
-                Err(error) if error.may_have_applied() || error.is_limited_to_shard() => {
+                Outcome::Failed(error) if error.may_have_applied() || error.is_limited_to_shard() => {
                     self.fail_link(id, error.into())?;
                 }
-                Err(error) => self.refuse_publish(id, delivery_id, error.into())?,
+                Outcome::Failed(error) => self.refuse_publish(id, delivery_id, error.into())?,
             }
             self.end_wait(id);
         }
-        self.accept(run);
+        self.accept(accepts);
         Ok(())
     }
 
@@ -431,8 +456,8 @@ impl Connection {
         }
     }
 
-    fn accept(&mut self, run: Option<Run>) {
-        if let Some(Run { session, first, last }) = run {
+    fn accept(&mut self, accepts: Option<Accepts>) {
+        if let Some(Accepts { session, first, last }) = accepts {
             let accepted = DeliveryState::Accepted(Accepted {});
             self.sessions[&session].settle(
                 &mut self.wire,
@@ -449,6 +474,13 @@ impl Connection {
             _ => None,
         }
     }
+}
+
+fn delivery_of(receipt: &Receipt) -> (LinkId, Option<u32>) {
+    (
+        LinkId(receipt.channel),
+        receipt.number.map(|number| number as u32),
+    )
 }
 
 fn address_in(message: &Message) -> Result<Address> {

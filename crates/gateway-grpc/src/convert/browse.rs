@@ -189,7 +189,7 @@ pub(crate) fn message_info(browsed: BrowsedMessage, offset: WallOffset) -> v1::M
         amqp1_properties: amqp1::own_properties(&content),
         amqp1_text: amqp1::body_text(&content),
         body: content.body,
-        headers: content.headers,
+        headers: content.headers.into(),
         exchange: content.exchange,
         routing_key: content.routing_key,
         properties_json,

@@ -80,7 +80,7 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
             is_from_pubsub: false,
             is_scheduled: false,
             lease_details: None,
-            headers: message.headers,
+            headers: message.headers.into(),
             body: message.body,
             exchange: String::new(),
             routing_key: message.routing_key,

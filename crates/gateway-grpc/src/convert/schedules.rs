@@ -135,7 +135,7 @@ fn message(message: Publication) -> v1::OutgoingMessage {
     let content = message.content;
     v1::OutgoingMessage {
         body: content.body,
-        headers: content.headers,
+        headers: content.headers.into(),
         delay_ms: message.delay.0,
         ttl_ms: message.ttl.0,
         deliver_at_ms: message.deliver_at.0,

@@ -50,7 +50,7 @@ pub(crate) fn stream_message(
         entered_at_ms: details.entered_at.0,
         properties_json: properties.unwrap_or_default(),
         body: content.body,
-        headers: content.headers,
+        headers: content.headers.into(),
         exchange: content.exchange,
         routing_key: content.routing_key,
         priority: content.priority.into(),

@@ -243,7 +243,7 @@ pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> jso
         leased_until_ms: offset.show(leased.leased_until),
         published_at_ms: offset.show(leased.published_at),
         publish_stamp: leased.publish_stamp(),
-        headers: content.headers,
+        headers: content.headers.into(),
         exchange: given(content.exchange),
         routing_key: given(content.routing_key),
         priority: content.priority.into(),
@@ -252,7 +252,7 @@ pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> jso
         last_error: given(leased.last_error),
         dead_letter: leased
             .dead_letter
-            .map(|dead| dead_letter_of(offset.show(dead.at), dead)),
+            .map(|dead| dead_letter_of(offset.show(dead.at), *dead)),
         body: content.body.into(),
     }
 }

@@ -192,7 +192,7 @@ impl NewMessage {
 
     pub(super) fn into_publication(self, broker: &Broker, body: Bytes) -> Result<Publication> {
         let content = Content {
-            headers: self.headers,
+            headers: self.headers.into(),
             body,
             routing_key: self.routing_key.unwrap_or_default(),
             priority: Publication::priority(self.priority.unwrap_or(0))?,

@@ -300,7 +300,7 @@ fn message_json(queue: &QueueName, message: &StreamMessage) -> quorate_json::Str
         published_at_ms: details.published_at.0,
         entered_at_ms: details.entered_at.0,
         dead_letter: letter.map(|it| dead_letter_of(it.at.0, it)),
-        headers: content.headers,
+        headers: content.headers.into(),
         exchange: given(content.exchange),
         routing_key: given(content.routing_key),
         priority: content.priority.into(),

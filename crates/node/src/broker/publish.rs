@@ -48,7 +48,7 @@ impl Broker {
         if publishes
             .as_slice()
             .first()
-            .is_some_and(|it| goes_to_shard(self.groups(), it))
+            .is_some_and(|it| self.requester.is_target_placed(it))
         {
             let pending = Box::pin(self.submit_to_shards(publishes, publisher)).await?;
             if !pending.is_empty() {
@@ -59,7 +59,7 @@ impl Broker {
             .as_slice()
             .iter()
             .skip(1)
-            .take_while(|it| !goes_to_shard(self.groups(), it) && move_of(self.groups(), it).is_none())
+            .take_while(|it| !self.requester.is_target_placed(it) && move_of(self.groups(), it).is_none())
             .count();
         publisher.wait_for_others(self.groups(), ShardId::ROOT).await;
         let alarm = self.requester.member().alarm().await?;
@@ -137,7 +137,7 @@ impl Broker {
         while let Some(publish) = publishes
             .as_slice()
             .first()
-            .filter(|it| goes_to_shard(self.groups(), it))
+            .filter(|it| self.requester.is_target_placed(it))
         {
             let (id, mut encoder) = (publish.id, Encoder::new(&encoding, self.limits()));
             let command = encoder.publish(publish.clone());
@@ -179,14 +179,21 @@ impl Broker {
         });
         let mut encoding = Encoding {
             routed: with_headers.cloned().collect(),
-            ignores_marks: false,
+            ..Encoding::default()
         };
         let mut messages = publishes.iter().flat_map(|publish| &publish.messages);
         if !encoding.routed.is_empty()
-            || messages.any(|message| message.is_lowest || !message.content.dedup_id.is_empty())
+            || messages.any(
+                |Publication {
+                     is_lowest, content, ..
+                 }| {
+                    *is_lowest || !content.dedup_id.is_empty() || content.has_derivable_headers()
+                },
+            )
         {
             self.root().consensus.with_state(|state| {
                 encoding.ignores_marks = state.machine_version() < MachineVersion::V7;
+                encoding.derives_headers = !encoding.ignores_marks;
                 let keeps_headers = state.routes_by_header("");
                 encoding.routed.retain(|name| {
                     let settings = state.settings(name);
@@ -200,10 +207,6 @@ impl Broker {
         }
         encoding
     }
-}
-
-fn goes_to_shard(groups: &RaftGroups, publish: &Publish) -> bool {
-    groups.is_target_placed(&publish.target, publish.first_key())
 }
 
 /// The running move that includes the target of a publish.

@@ -20,7 +20,7 @@ use crate::common::error::BrokerError;
 use crate::common::publication::{Publication, Publish};
 use crate::controllers::recovery::{ClusterRecovery, RecoveryOptions, RecoveryView};
 use crate::controllers::sites::site_command;
-use crate::groups::{RaftGroups, is_unlimited};
+use crate::groups::RaftGroups;
 
 /// A refusal names at most this many missing queues and exchanges.
 const MISSING_NAMED_MAX: usize = 20;
@@ -180,7 +180,7 @@ impl Broker {
         let is_last = |it: &Publish, last: &Option<Target>| last.as_ref() == Some(&it.target);
         let (unlimited, mut limited): (Vec<_>, Vec<_>) = publishes.into_iter().partition(|it| {
             !is_last(it, last_refusing)
-                && matches!(&it.target, Target::Import(queue) if self.groups().look_at_root(|state| is_unlimited(state, queue)))
+                && matches!(&it.target, Target::Import(queue) if self.groups().look_at_root(|state| state.is_unlimited(queue)))
         });
         limited.sort_by_key(|it| !is_last(it, last_refusing));
         for step in Vec::from_iter(limited.into_iter().map(|it| vec![it]).chain([unlimited])) {

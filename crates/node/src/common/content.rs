@@ -7,6 +7,7 @@
 //! both parts as slices of the stored bytes, without copying.
 
 pub mod dedup;
+mod headers;
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,7 @@ use quorate_core::history::LeaseDetails;
 use quorate_proto::internal::Properties;
 use serde::{Deserialize, Serialize};
 
+pub use self::headers::Headers;
 use crate::common::error::BrokerError;
 
 /// Maximum total bytes of a message's header names and values: 64 KiB.
@@ -32,7 +34,7 @@ const LENGTH_BYTES: usize = 4;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     /// Names and values; together up to 64 KiB, unless they are the text of `amqp_properties`.
-    pub headers: BTreeMap<String, String>,
+    pub headers: Headers,
     /// Up to 16 MiB.
     pub body: Bytes,
     /// The exchange that it was published to; empty = straight to a queue.
@@ -74,9 +76,20 @@ pub type ReadAmqpRouting = fn(&Content, Option<&quorate_core::command::Annotatio
 impl Content {
     /// Checks the limit of the headers, and encodes the content for the log.
     pub fn encode(self) -> Result<Bytes, BrokerError> {
+        self.encode_in(&mut BytesMut::new(), false)
+    }
+
+    /// As [`encode`](Self::encode), in the spare capacity of an empty buffer if that is enough. With `may_derive`, which needs machine
+    /// version 7, the text of [AMQP headers](Headers) is left out.
+    pub(crate) fn encode_in(self, buffer: &mut BytesMut, may_derive: bool) -> Result<Bytes, BrokerError> {
         self.check_headers()?;
+        let derives_headers = may_derive && self.has_derivable_headers();
         let properties = Properties {
-            headers: self.headers,
+            headers: match derives_headers {
+                true => self.headers.into_extensions(),
+                false => self.headers.into(),
+            },
+            derives_headers,
             exchange: self.exchange,
             routing_key: self.routing_key,
             priority: self.priority.into(),
@@ -88,11 +101,28 @@ impl Content {
             extra_keys: self.extra_keys,
         };
         let length = properties.encoded_len();
-        let mut laid_out = BytesMut::with_capacity(LENGTH_BYTES + length + self.body.len());
-        laid_out.put_u32_le(u32::try_from(length).expect("properties are bounded"));
-        properties.encode(&mut laid_out).expect("BytesMut grows");
-        laid_out.put(self.body);
-        Ok(laid_out.freeze())
+        buffer.reserve(LENGTH_BYTES + length + self.body.len());
+        buffer.put_u32_le(u32::try_from(length).expect("properties are bounded"));
+        properties.encode(buffer).expect("BytesMut grows");
+        buffer.put_slice(&self.body);
+        Ok(buffer.split().freeze())
+    }
+
+    pub(crate) fn has_derivable_headers(&self) -> bool {
+        self.headers.are_derivable_from(&self.amqp_properties)
+    }
+
+    /// An upper bound of the length of its encoding.
+    pub(crate) fn encoded_bytes_max(&self) -> usize {
+        /// The tags and lengths of the fields, and those of a header or a further key.
+        const FIELDS_BYTES: usize = 36;
+        const ITEM_BYTES: usize = 12;
+        let texts = [&self.exchange, &self.routing_key, &self.group, &self.dedup_id]
+            .into_iter()
+            .chain(&self.extra_keys);
+        let items = self.headers.len() + self.extra_keys.len();
+        let bytes = self.amqp_properties.len() + self.body.len() + self.headers_bytes();
+        FIELDS_BYTES + items * ITEM_BYTES + texts.map(String::len).sum::<usize>() + bytes
     }
 
     /// Decodes the output of [`encode`](Self::encode).
@@ -112,7 +142,10 @@ impl Content {
                 .map_err(|error| damaged(&error.to_string()))?
         };
         Ok(Self {
-            headers: properties.headers,
+            headers: match properties.derives_headers {
+                true => Headers::derived(properties.headers, properties.amqp_properties.clone()),
+                false => properties.headers.into(),
+            },
             body: laid_out.slice(end..),
             exchange: properties.exchange,
             routing_key: properties.routing_key,
@@ -166,7 +199,7 @@ impl Content {
             group: self.group.clone(),
             dedup_id: self.dedup_id.clone(),
             headers: if with_headers {
-                self.headers.clone()
+                BTreeMap::clone(&self.headers)
             } else {
                 Default::default()
             },
@@ -190,7 +223,7 @@ mod tests {
                 BTreeMap::from([("a".to_owned(), "b".to_owned())]),
             ] {
                 let content = Content {
-                    headers,
+                    headers: headers.into(),
                     body: body.clone(),
                     ..Content::default()
                 };
@@ -208,7 +241,7 @@ mod tests {
             is_from_pubsub: true,
             is_scheduled: true,
             extra_keys: vec!["cc".to_owned()],
-            headers: BTreeMap::from([("a".to_owned(), "b".to_owned())]),
+            headers: Headers::from_iter([("a".to_owned(), "b".to_owned())]),
             body: Bytes::from_static(b"x"),
             exchange: "orders".to_owned(),
             routing_key: "eu.new".to_owned(),
@@ -218,6 +251,7 @@ mod tests {
         };
         let laid_out = content.clone().encode().unwrap();
         assert_eq!(Content::decode(&laid_out).unwrap(), content);
+        assert!(laid_out.len() <= content.encoded_bytes_max());
     }
 
     #[test]
@@ -231,7 +265,7 @@ mod tests {
 
     #[test]
     fn limits_are_named_in_the_error() {
-        let headers = BTreeMap::from([("n".to_owned(), "v".repeat(HEADERS_BYTES_MAX))]);
+        let headers = Headers::from_iter([("n".to_owned(), "v".repeat(HEADERS_BYTES_MAX))]);
         let error = Content {
             headers,
             ..Content::default()

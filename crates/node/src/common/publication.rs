@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_core::command::{self, DedupMarks, NewMessage, PUBSUB_EXCHANGE, RoutingFields, Target};
 use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::limits::PRIORITY_MAX;
@@ -108,12 +108,18 @@ pub(crate) struct Encoding {
     pub(crate) routed: BTreeSet<QueueName>,
     /// The machine version in force is 6, which takes the marks of a dedup id for a part of it.
     pub(crate) ignores_marks: bool,
+    /// The machine version in force is at least 7, whose nodes derive the text of AMQP headers.
+    pub(crate) derives_headers: bool,
+    /// The messages are those of a plain [run](crate::clients::connection::Run), whose queue needs no routing key.
+    pub(crate) leaves_out_keys: bool,
 }
 
 /// Encodes the messages of one command for the log, and enforces the command's limits.
 pub(crate) struct Encoder<'a> {
     encoding: &'a Encoding,
     pub(crate) contents: Vec<Bytes>,
+    /// The contents of a publish share its allocation.
+    buffer: BytesMut,
     bytes: usize,
     body_bytes_max: usize,
     messages_max: usize,
@@ -125,6 +131,7 @@ impl<'a> Encoder<'a> {
         Self {
             encoding,
             contents: Vec::new(),
+            buffer: BytesMut::new(),
             bytes: 0,
             body_bytes_max: limits.body_bytes,
             messages_max: MESSAGES_PER_REQUEST_MAX,
@@ -158,6 +165,12 @@ impl<'a> Encoder<'a> {
         let with_headers =
             !is_import && !matches!(&target, Target::Queue(name) if !self.encoding.routed.contains(name));
         self.contents.reserve(messages.len());
+        if messages.len() > 1 {
+            let bytes = messages
+                .iter()
+                .map(|message| message.content.encoded_bytes_max() + exchange.len());
+            self.buffer.reserve(bytes.sum::<usize>().min(self.bytes_max));
+        }
         let mut encoded = Vec::with_capacity(messages.len());
         for mut publication in messages {
             if !is_import {
@@ -182,7 +195,10 @@ impl<'a> Encoder<'a> {
             // Before they are copied.
             publication.content.check_headers()?;
         }
-        let mut routing_fields = publication.content.routing_fields(with_headers);
+        let mut routing_fields = match self.encoding.leaves_out_keys && !with_headers {
+            true => None,
+            false => publication.content.routing_fields(with_headers),
+        };
         if with_headers && !publication.typed_headers.is_empty() {
             routing_fields
                 .get_or_insert_default()
@@ -200,7 +216,11 @@ impl<'a> Encoder<'a> {
         }
         let priority = publication.content.priority;
         self.bytes += publication.content.body.len() + publication.content.headers_bytes();
-        self.contents.push(publication.content.encode()?);
+        self.contents.push(
+            publication
+                .content
+                .encode_in(&mut self.buffer, self.encoding.derives_headers)?,
+        );
         if self.bytes > self.bytes_max && self.contents.len() > 1 {
             let problem = format!(
                 "bodies and headers together have at most {} bytes, not {} or more",
@@ -285,7 +305,7 @@ mod tests {
 
     fn with_header() -> Content {
         Content {
-            headers: BTreeMap::from([("kind".to_owned(), "report".to_owned())]),
+            headers: BTreeMap::from([("kind".to_owned(), "report".to_owned())]).into(),
             ..Content::default()
         }
     }
@@ -357,7 +377,7 @@ mod tests {
             name: ExchangeName::new("x").unwrap(),
             mandatory: false,
         };
-        let headers = with_header().headers;
+        let headers = BTreeMap::from(with_header().headers);
         assert_eq!(
             routing_fields(exchange, with_header(), &[]).unwrap().headers,
             headers

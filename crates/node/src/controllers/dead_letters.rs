@@ -103,7 +103,7 @@ impl DeadLetterRouter {
                     } else {
                         content.extra_keys
                     },
-                    headers: with_headers.then_some(content.headers),
+                    headers: with_headers.then(|| content.headers.into()),
                 }
             });
             letters.insert(letter.position, fields);

@@ -1688,6 +1688,9 @@ pub struct Properties {
     /// The routing keys of `CC` and `BCC`.
     #[prost(string, repeated, tag = "10")]
     pub extra_keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// `headers` has only those of `amqp_properties` whose names begin with `x-`. The others are derived from it. Machine version 7.
+    #[prost(bool, tag = "11")]
+    pub derives_headers: bool,
 }
 /// Between any node and a node that has a replica.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

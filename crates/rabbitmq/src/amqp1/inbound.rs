@@ -243,7 +243,7 @@ impl Sections {
             (&self.encoded[self.body.clone()], Vec::new(), Vec::new());
         while !rest.is_empty() {
             let start = rest;
-            let (_, data) = Section::take(&mut rest).map_err(|_| Error::Malformed)?;
+            let (_, data) = Section::take(&mut rest).map_err(|_| message::Undecodable::Malformed)?;
             prefixes.extend_from_slice(&start[..start.len() - rest.len() - data.payload().len()]);
             check_sections(prefixes.len())?;
             payloads.push(data.payload());

@@ -56,7 +56,7 @@ impl Encoded {
     pub fn of_lease(leased: &Leased, content: &Content, details: &LeaseDetails) -> Self {
         let delivery = Delivery {
             queue: &leased.queue,
-            dead_letter: leased.dead_letter.as_ref(),
+            dead_letter: leased.dead_letter.as_deref(),
             details,
             is_redelivered: leased.redelivered,
             failures: leased.token.attempt.saturating_sub(1),

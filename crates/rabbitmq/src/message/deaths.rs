@@ -9,9 +9,9 @@ use quorate_node::content::Content;
 use quorate_node::types::{DeadLetter, Death, DeathRecords, LeaseDetails, QueueName, Route};
 
 use super::Result;
-use super::property_list::{Property, PropertyList};
 use crate::exchanges::shown;
 use crate::table::{as_integer, field, string, table};
+use quorate_amqp_properties::{Property, PropertyList};
 
 /// Most entries of `x-death` that are looked at; older ones are dropped.
 const ENTRIES_MAX: usize = 256;
@@ -127,7 +127,7 @@ pub(super) fn describe(
     } else {
         &[]
     };
-    properties.change_headers(removed, &added)
+    Ok(properties.change_headers(removed, &added)?)
 }
 
 /// The names and values of `x-first-death-*` and `x-last-death-*`. A message that was published as a dead letter keeps the former.

@@ -5,9 +5,9 @@ use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 use quorate_node::types::{EXTRA_KEYS_MAX, ROUTING_KEY_BYTES_MAX};
 use serde_json::{Map, Value};
 
-use super::property_list::{Property, PropertyList, SIZES, Size};
 use super::{Error, Result};
 use crate::table::{field_table, json_object};
+use quorate_amqp_properties::{Property, PropertyList, SIZES, Size};
 
 /// In the order of their encoding.
 #[rustfmt::skip]

@@ -1,8 +1,7 @@
-//! The AMQP properties of messages.
+//! The AMQP properties of messages. `quorate-amqp-properties` has their encoding.
 //!
 //! | file | content |
 //! | --- | --- |
-//! | `property_list` | their encoding |
 //! | `properties` | their effects on a publish, and their changes on a delivery |
 //! | `deaths` | the `x-death` headers |
 //! | `json` | their JSON in the management API |
@@ -12,10 +11,11 @@ pub(crate) mod deaths;
 mod json;
 mod native;
 mod properties;
-mod property_list;
 
 use std::fmt;
 
+pub(crate) use quorate_amqp_properties::Property;
+pub use quorate_amqp_properties::{Error as Undecodable, NESTING_MAX, PropertyList, parse_table, timestamp};
 use quorate_node::BrokerError;
 use quorate_node::config::AMQP_HEADERS_BYTES_MAX;
 
@@ -30,19 +30,12 @@ pub(crate) use self::properties::{
 pub use self::properties::{
     Inbound, Outbound, imported, inbound, outbound, outbound_of_stream, stored_routing,
 };
-pub(crate) use self::property_list::Property;
-pub use self::property_list::{PropertyList, table as parse_table, timestamp};
-
-/// Tables and arrays within one another. The parser recurses, and must not run out of stack.
-pub const NESTING_MAX: usize = 32;
 
 /// Why properties are refused.
 #[derive(Debug)]
 pub enum Error {
     /// They cannot be decoded.
-    Malformed,
-    /// The headers exceed [`NESTING_MAX`].
-    NestedTooDeeply,
+    Undecodable(Undecodable),
     /// A property has a value that is not allowed.
     Invalid(String),
     /// The property `user_id` names another user.
@@ -61,6 +54,12 @@ impl Error {
     }
 }
 
+impl From<Undecodable> for Error {
+    fn from(error: Undecodable) -> Self {
+        Self::Undecodable(error)
+    }
+}
+
 fn too_large(bytes: usize) -> BrokerError {
     BrokerError::HeadersTooLarge {
         bytes,
@@ -73,8 +72,7 @@ pub(crate) type Result<T> = std::result::Result<T, Error>;
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Malformed => out.write_str("the message properties are malformed"),
-            Self::NestedTooDeeply => write!(out, "tables and arrays are nested more than {NESTING_MAX} deep"),
+            Self::Undecodable(error) => error.fmt(out),
             Self::Invalid(problem) | Self::ForeignUser(problem) => out.write_str(problem),
             Self::HeadersTooLarge(bytes) => too_large(*bytes).fmt(out),
         }

@@ -11,11 +11,11 @@ use serde_json::{Map, Value};
 
 use super::json::NAMES;
 use super::properties::{of_native, outbound_from, outbound_of_stream};
-use super::property_list::{Property, PropertyList};
 use super::{Error, Inbound, Result, check_headers, from_json, inbound, to_json};
 use crate::amqp1::own_properties;
 use crate::arguments::PROPERTY_PREFIX;
 use crate::table::{field, field_table, text};
+use quorate_amqp_properties::{Property, PropertyList};
 
 /// The properties that identify a message.
 const IDS: [(&str, Property); 2] = [
@@ -26,7 +26,7 @@ const IDS: [(&str, Property); 2] = [
 /// The properties that an AMQP consumer would get, as JSON text. Empty for a message that has no properties of its own
 /// and is not a dead letter.
 pub fn json_of_delivery(broker: &Broker, leased: &Leased, content: &Content) -> String {
-    let dead_letter = leased.dead_letter.as_ref();
+    let dead_letter = leased.dead_letter.as_deref();
     let needs_details = dead_letter.is_some() || (leased.redelivered && !content.amqp_properties.is_empty());
     let details = needs_details
         .then(|| broker.lease_details(leased.token, content))

@@ -1,7 +1,7 @@
 //! Converts the properties of published and delivered messages.
 //!
-//! They are stored as they came and delivered byte for byte, unless the broker has something to change in them. The
-//! headers are also stored as text, which is what other protocols and `browse` see.
+//! They are stored as they came and delivered byte for byte, unless the broker has something to change in them. Other
+//! protocols and `browse` see the headers as [text](Headers).
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,19 @@ use bytes::Bytes;
 use quorate_node::access::{Identity, REPLY_TO};
 use quorate_node::broker::{Publication, REPLAY_HEADER, StreamMessage};
 use quorate_node::content::dedup::{DEDUP_ID_HEADER, DEDUPLICATION_HEADER};
-use quorate_node::content::{AmqpRouting, Content};
+use quorate_node::content::{AmqpRouting, Content, Headers};
 use quorate_node::schedule;
 use quorate_node::types::{
     Annotations, DEDUP_ORIGIN_HEADER, DeadLetter, LeaseDetails, Leased, Letter, Millis, QueueName,
     ROUTING_KEY_BYTES_MAX, SPAN_MAX, Timestamp, UserName,
 };
 
-use super::property_list::{Property, PropertyList, without_sections};
 use super::{Error, Result, deaths};
 use crate::amqp1::{DELIVERY_TIME, fits_frame, header_of_annotation};
 use crate::arguments::{self, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use crate::streams::OFFSET;
 use crate::table::{as_integer, field, label, short, string, table, text, typed_text};
+use quorate_amqp_properties::{Property, PropertyList, visible, without_sections};
 
 pub(crate) const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";
@@ -149,9 +149,7 @@ fn queued(content: Content, properties: &PropertyList<'_>, headers: &FieldTable)
             .map_or(Ok(Millis(0)), expiration)?,
         is_lowest: properties.get(Property::Priority) == Some(&[0]),
         content: Content {
-            headers: visible(headers)
-                .map(|(name, value)| (name.to_string(), text(value)))
-                .collect(),
+            headers: Headers::of_properties(&content.amqp_properties, headers),
             priority: properties
                 .get(Property::Priority)
                 .map_or(0, |priority| priority[0]),
@@ -189,10 +187,6 @@ pub fn stored_routing(content: &Content, annotations: Option<&Annotations>) -> A
             .extend(header.map(|header| (name.clone(), header)));
     }
     routing
-}
-
-fn visible(headers: &FieldTable) -> impl Iterator<Item = (&ShortString, &AMQPValue)> {
-    headers.into_iter().filter(|(name, _)| name.as_str() != "BCC")
 }
 
 fn typed_headers(
@@ -284,7 +278,7 @@ fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
 pub fn outbound(leased: &Leased, content: Content, details: &LeaseDetails) -> Outbound {
     let (exchange, routing_key, properties) = outbound_from(
         &leased.queue,
-        leased.dead_letter.as_ref(),
+        leased.dead_letter.as_deref(),
         leased.redelivered,
         &content,
         details,
@@ -496,7 +490,7 @@ mod tests {
             leased_until: Timestamp(0),
             published_at: Timestamp(0),
             last_error: String::new(),
-            dead_letter: Some(DeadLetter {
+            dead_letter: Some(Box::new(DeadLetter {
                 origin: QueueName::new(origin).unwrap(),
                 origin_id: token.queue,
                 reason: DeadReason::DeliveriesMax,
@@ -504,7 +498,7 @@ mod tests {
                 first_error: String::new(),
                 last_error: String::new(),
                 at: Timestamp(0),
-            }),
+            })),
         }
     }
 

@@ -174,7 +174,7 @@ pub(crate) fn append_bytes(key: &[u8], value: &Bytes, out: &mut BytesMut) -> Res
     match kind_of(key, value)? {
         Kind::Part => out.put_slice(&decode_part(key, value)?.1),
         Kind::Run => {
-            (Run::decode(key, value)?.contents.iter()).for_each(|(_, content)| out.put_slice(content))
+            (Run::decode(key, value)?.contents.iter()).for_each(|(_, content)| out.put_slice(content));
         }
     }
     Ok(())

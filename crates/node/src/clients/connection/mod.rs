@@ -12,15 +12,18 @@
 //! | `consumers` | the connection's consumers, over its [session](crate::services::session) |
 //! | `expiry` | a connection whose token expires or is renewed |
 //! | `logins` | the logins of a socket whose requests carry their own credentials |
+//! | `runs` | publishes in a row that become one command |
 //! | `transact` | the connection's transactions |
 
 mod calls;
 mod consumers;
 mod expiry;
 mod logins;
+mod runs;
 mod sole;
 mod transact;
 
+pub use self::runs::Run;
 pub use self::sole::SoleName;
 
 use std::sync::Arc;
@@ -44,10 +47,10 @@ use crate::access::{Action, Identity};
 use crate::broker::Broker;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
-use crate::common::publication::{Encoder, Publish};
+use crate::common::publication::{Encoder, Encoding, Publish};
 use crate::common::task::Task;
+use crate::groups::Counter;
 pub use crate::groups::Pending;
-use crate::groups::{Counter, is_unlimited};
 use crate::net::panics;
 use crate::requests::Requester;
 use crate::services::registry::Registration;
@@ -308,17 +311,12 @@ impl Connection {
     /// Submits a publish, waiting for buffer space. The gateway must hold publishes back while the connection
     /// is [blocked](Availability::Blocked).
     pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
-        self.submit(0, Command::Publish, publish).await
+        self.submit(0, Command::Publish, publish, false).await
     }
 
     /// Like [`publish`](Self::publish), as an [offer](Command::Offer).
     pub async fn offer(&self, publish: Publish) -> Result<Pending, BrokerError> {
-        self.offer_on(0, publish).await
-    }
-
-    /// Like [`offer`](Self::offer). Each channel is a publisher of its own, whose keyless messages share a partition.
-    pub async fn offer_on(&self, channel: u16, publish: Publish) -> Result<Pending, BrokerError> {
-        self.submit(channel, Command::Offer, publish).await
+        self.submit(0, Command::Offer, publish, false).await
     }
 
     async fn submit(
@@ -326,8 +324,12 @@ impl Connection {
         channel: u16,
         command: fn(command::Publish) -> Command,
         publish: Publish,
+        leaves_out_keys: bool,
     ) -> Result<Pending, BrokerError> {
-        let encoding = self.broker.encoding_of(std::slice::from_ref(&publish));
+        let encoding = Encoding {
+            leaves_out_keys,
+            ..self.broker.encoding_of(std::slice::from_ref(&publish))
+        };
         let mut encoder = Encoder::new(&encoding, self.broker.limits());
         let command = command(encoder.publish(publish)?);
         self.enqueue(channel, command, encoder.contents).await
@@ -397,7 +399,7 @@ impl Connection {
     #[must_use]
     pub fn may_delay_ack(&self, leased: &Leased, content: &Content) -> bool {
         let has_no_limit = |state: &StateMachine| {
-            is_unlimited(state, &leased.queue)
+            state.is_unlimited(&leased.queue)
                 && state
                     .settings(&leased.queue)
                     .is_some_and(|it| !it.limits_deliveries())

@@ -21,7 +21,7 @@ struct Encoded {
 }
 
 impl Connection {
-    /// Settles and publishes atomically, as a publisher of [that channel](Self::offer_on). It is refused as a whole if it is
+    /// Settles and publishes atomically, as a publisher of [that channel](Self::offer_run). It is refused as a whole if it is
     /// too large for the node's memory, if it spans shards, or if one of its leases has ended while the queue still exists.
     pub async fn transact(
         &self,

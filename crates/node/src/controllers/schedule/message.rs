@@ -32,6 +32,7 @@ pub(crate) fn encode(
     let encoding = Encoding {
         routed,
         ignores_marks: age.is_none(),
+        ..Encoding::default()
     };
     if let Some(age) = age {
         message.content.keep_age(age);

@@ -1,13 +1,10 @@
 //! The commands that go to the leader together. One request is cheaper to forward and apply than many, so acks are
-//! merged, and so are the publishes that a connection sends in a row to one queue.
+//! merged. A connection merges its publishes itself, into [runs](crate::clients::connection::Run).
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, DEFAULT_EXCHANGE, NewMessage, Publish, Settlement, Target, Verdict};
-use quorate_core::ids::{MessageId, QueueName};
-use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
-use quorate_core::outcome::{Published, Reply};
+use quorate_core::command::{Command, DEFAULT_EXCHANGE, Settlement, Target, Verdict};
 use tokio::sync::oneshot;
 
 use super::order::Place;
@@ -22,9 +19,6 @@ use crate::shard::budget::Reservation;
 /// Maximum commands in one batch, before any are merged. The state keeps 4,096 outcomes per client.
 const COMMANDS_MAX: usize = 2048;
 
-/// A longer message is not worth merging.
-const MERGED_CONTENT_BYTES_MAX: usize = 16 << 10;
-
 pub(super) struct Item {
     pub(super) source: Source,
     /// None requests only the index of a state that includes all earlier commands.
@@ -38,12 +32,6 @@ pub(super) struct Item {
     pub(super) work: usize,
     /// Of a connection's publish or settlement. The parts of a settlement share it.
     pub(super) place: Option<Arc<Place>>,
-    waiter: Waiter,
-    /// Of the publishes that were merged into this one, in order.
-    merged: Vec<Waiter>,
-}
-
-struct Waiter {
     reply: oneshot::Sender<Answer>,
     buffered: Option<Reservation>,
 }
@@ -65,8 +53,7 @@ impl Batch {
         count == 0 || self.weight + item.weight <= weight_max && count < COMMANDS_MAX
     }
 
-    /// `is_unlimited` tells whether a queue has [no limit](is_unlimited).
-    pub(super) fn add(&mut self, mut item: Item, is_unlimited: impl FnOnce(&QueueName) -> bool) {
+    pub(super) fn add(&mut self, mut item: Item) {
         if item.is_unawaited_ack()
             && let Some(Command::Settle { settlements }) = &mut item.command
             && let Some(earlier) = self.items.iter_mut().rev().find(|earlier| !earlier.is_publish())
@@ -76,23 +63,6 @@ impl Batch {
             && earlier.len() + settlements.len() <= MESSAGES_PER_REQUEST_MAX
         {
             return earlier.append(settlements);
-        }
-        if let Some(last) = self.items.last_mut()
-            && let (Some(Command::Offer(earlier)), Some(Command::Offer(offer))) =
-                (&mut last.command, &mut item.command)
-            && last.caller.as_ref().map(Arc::as_ptr) == item.caller.as_ref().map(Arc::as_ptr)
-            && (last.sender.sequence.as_ref().zip(item.sender.sequence.as_ref()))
-                .is_none_or(|(one, other)| one.is_same(other))
-            && let Target::Queue(queue) = &offer.target
-            && earlier.target == offer.target
-            && earlier.messages.len() < PUBLISH_MESSAGES_MAX
-            && is_plain(offer, &item.contents)
-            && (!last.merged.is_empty() || is_plain(earlier, &last.contents) && is_unlimited(queue))
-        {
-            earlier.messages.append(&mut offer.messages);
-            last.weight += item.weight;
-            last.contents.append(&mut item.contents);
-            return last.merged.push(item.waiter);
         }
         self.items.push(item);
     }
@@ -111,24 +81,19 @@ impl Item {
             weight,
             work: 0,
             place: None,
-            waiter: Waiter {
-                reply,
-                buffered: None,
-            },
-            merged: Vec::new(),
+            reply,
+            buffered: None,
         };
         (item, Pending(answer))
     }
 
     /// Keeps the buffer space of a publish until it is answered.
     pub(super) fn hold(&mut self, weight: usize, buffered: Reservation) {
-        (self.weight, self.waiter.buffered) = (weight, Some(buffered));
+        (self.weight, self.buffered) = (weight, Some(buffered));
     }
 
     pub(super) fn free_space(&mut self) {
-        for waiter in std::iter::once(&mut self.waiter).chain(&mut self.merged) {
-            waiter.buffered = None;
-        }
+        self.buffered = None;
     }
 
     /// The queues of a publish that names several through the default exchange. Unlike those of another exchange, they can move apart.
@@ -154,7 +119,7 @@ impl Item {
     }
 
     pub(super) fn is_own_and_unawaited(&self) -> bool {
-        self.caller.is_none() && self.waiter.reply.is_closed()
+        self.caller.is_none() && self.reply.is_closed()
     }
 
     /// The settlements of the node itself that no caller waits for. They are idempotent, and are sent until their owner answers.
@@ -171,128 +136,8 @@ impl Item {
         self.respond(Err(error));
     }
 
-    /// Gives each waiter its part of the answer. A send fails if the caller has stopped waiting.
     pub(super) fn respond(self, answer: Answer) {
-        if self.merged.is_empty() {
-            #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
-            let _ = self.waiter.reply.send(answer);
-            return;
-        }
-        for (place, waiter) in (0..).zip(std::iter::once(self.waiter).chain(self.merged)) {
-            #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
-            let _ = waiter.reply.send(match &answer {
-                Ok((position, Reply::Published(all))) => Ok((*position, Reply::Published(part(all, place)))),
-                other => other.clone(),
-            });
-        }
-    }
-}
-
-/// Whether a queue has neither a length limit nor a byte quota. With one, it may take only some messages of a merged publish.
-pub(crate) fn is_unlimited(state: &quorate_core::StateMachine, queue: &QueueName) -> bool {
-    let settings = state.settings(queue);
-    settings.is_some_and(|it| !it.limits_length() && !state.counts_toward_byte_quota(queue, it))
-}
-
-/// Whether it is one message with no field for which it alone could be refused or dropped.
-fn is_plain(publish: &Publish, contents: &[Bytes]) -> bool {
-    let ([message], [content]) = (&publish.messages[..], contents) else {
-        return false;
-    };
-    let NewMessage {
-        is_lowest: _,
-        delay,
-        deliver_at,
-        ttl,
-        priority: _,
-        routing_fields,
-    } = message;
-    let has_only_key = routing_fields.as_deref().is_none_or(|fields| {
-        let has_labels = !fields.group.is_empty() || !fields.dedup_id.is_empty();
-        !has_labels && fields.headers.is_empty() && fields.routing_key.len() <= ROUTING_KEY_BYTES_MAX
-    });
-    has_only_key && (delay.0, deliver_at.0, ttl.0) == (0, 0, 0) && content.len() <= MERGED_CONTENT_BYTES_MAX
-}
-
-fn part(all: &Published, place: u32) -> Published {
-    Published {
-        first: MessageId {
-            number: all.first.number + place,
-            ..all.first
-        },
-        count: 1,
-        unroutable: Vec::from_iter(all.unroutable.contains(&place).then_some(0)),
-        duplicates: Vec::new(),
-        replacements: Vec::new(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_core::ids::{Millis, Timestamp};
-
-    use super::*;
-    use crate::common::position::Position;
-
-    fn offer(batch: &mut Batch, queue: &str, ttl: u64) -> oneshot::Receiver<Answer> {
-        let message = NewMessage {
-            ttl: Millis(ttl),
-            ..NewMessage::default()
-        };
-        let (mut item, Pending(answer)) = Item::new(Source::Other, 1);
-        let publish = Publish::to_queue(QueueName::new(queue).unwrap(), vec![message]);
-        (item.command, item.contents) = (Some(Command::Offer(publish)), vec![Bytes::new()]);
-        batch.add(item, |queue| queue.as_str() != "limited");
-        answer
-    }
-
-    #[test]
-    fn only_plain_publishes_in_a_row_to_a_queue_without_a_limit_are_merged() {
-        let mut batch = Batch::default();
-        for (queue, ttl) in [
-            ("a", 0),
-            ("a", 0),
-            ("a", 0),
-            ("b", 0),
-            ("b", 9),
-            ("b", 0),
-            ("limited", 0),
-            ("limited", 0),
-        ] {
-            offer(&mut batch, queue, ttl);
-        }
-        assert!(
-            batch
-                .items
-                .iter()
-                .map(|item| item.contents.len())
-                .eq([3, 1, 1, 1, 1, 1])
-        );
-    }
-
-    #[test]
-    fn each_merged_publish_gets_its_own_answer() {
-        let mut batch = Batch::default();
-        let answers = [(); 2].map(|()| offer(&mut batch, "a", 0));
-        let published = |number, count, unroutable: &[u32]| {
-            Reply::Published(Published {
-                first: MessageId { index: 7, number },
-                count,
-                unroutable: unroutable.to_vec(),
-                duplicates: Vec::new(),
-                replacements: Vec::new(),
-            })
-        };
-        let position = Position {
-            index: 7,
-            term: 1,
-            at: Timestamp(0),
-        };
-        batch
-            .items
-            .remove(0)
-            .respond(Ok((position, published(4, 2, &[1]))));
-        let replies = answers.map(|mut answer| answer.try_recv().unwrap().unwrap().1);
-        assert_eq!(replies, [published(4, 1, &[]), published(5, 1, &[0])]);
+        #[expect(clippy::let_underscore_must_use, reason = "the caller has stopped waiting")]
+        let _ = self.reply.send(answer);
     }
 }

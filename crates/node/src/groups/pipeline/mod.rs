@@ -48,7 +48,6 @@ use quorate_core::placement::ShardChange;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-pub(crate) use self::batch::is_unlimited;
 use self::batch::{Batch, Item};
 use self::hold::Hold;
 pub use self::order::Order;
@@ -78,7 +77,7 @@ const RESERVE_BYTES: usize = 1 << 20;
 const LIGHT_BYTES: usize = 32 << 10;
 
 /// Bytes that a command counts for in addition to its contents.
-const COMMAND_BYTES: usize = 512;
+pub(crate) const COMMAND_BYTES: usize = 512;
 
 /// How long a connection waits for a shard to apply its earlier commands.
 pub(crate) const SHARD_WITHIN: Duration = Duration::from_secs(5);
@@ -242,12 +241,6 @@ impl Pipeline {
         groups: &RaftGroups,
         holds: &mpsc::UnboundedSender<Hold>,
     ) {
-        let is_unlimited = |queue: &_| {
-            groups
-                .root()
-                .consensus
-                .with_state(|state| is_unlimited(state, queue))
-        };
         let mut batch = Batch::default();
         loop {
             while batch.sources.is_empty() && !self.with_turns(|turns| turns.has_ready()) {
@@ -265,7 +258,7 @@ impl Pipeline {
             if has_more {
                 self.ready.notify_one();
             }
-            taken.into_iter().for_each(|item| batch.add(item, is_unlimited));
+            taken.into_iter().for_each(|item| batch.add(item));
             if !batch.items.is_empty() {
                 for (source, mut hold) in slot.send(&mut batch).await {
                     batch.sources.retain(|other| *other != source);

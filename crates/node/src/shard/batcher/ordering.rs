@@ -33,10 +33,6 @@ impl Sequence {
         self.state.broken.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.state, &other.state)
-    }
-
     /// The client id of its first request, given that of the current one. A stream may change its client id.
     pub(crate) fn first_client(&self, current: ClientId) -> ClientId {
         *self.state.first_client.get_or_init(|| current)

@@ -19,7 +19,7 @@
 //! The fields of each kind are written by [`Writer::change`] and read in the same order by [`Reader::change`].
 //! A new kind takes the next kind number; any other change needs a new version.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::effect::DeadReason;
@@ -115,9 +115,10 @@ pub(super) struct Writer {
     bytes: Vec<u8>,
     context: Context,
     lowest: u64,
-    queues: HashMap<QueueId, u64>,
-    names: HashMap<String, u64>,
-    holders: HashMap<LeasedBy, u64>,
+    /// Ordered maps, because a chunk has few keys in each, and a search then costs less than a hash.
+    queues: BTreeMap<QueueId, u64>,
+    names: BTreeMap<String, u64>,
+    holders: BTreeMap<LeasedBy, u64>,
 }
 
 impl Writer {
@@ -126,9 +127,9 @@ impl Writer {
             bytes: vec![VERSION],
             context: Context::default(),
             lowest: u64::MAX,
-            queues: HashMap::new(),
-            names: HashMap::new(),
-            holders: HashMap::new(),
+            queues: BTreeMap::new(),
+            names: BTreeMap::new(),
+            holders: BTreeMap::new(),
         }
     }
 

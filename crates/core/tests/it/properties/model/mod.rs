@@ -1120,7 +1120,7 @@ impl Model {
             leased_until: Timestamp(until),
             published_at: Timestamp(message.published_at),
             last_error: message.last_error.clone(),
-            dead_letter: message.dead_letter.clone(),
+            dead_letter: message.dead_letter.clone().map(Box::new),
         }
     }
 

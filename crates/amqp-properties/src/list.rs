@@ -15,7 +15,8 @@ use crate::table::short;
 
 /// The properties that the broker reads or writes, by their places in the list.
 #[derive(Clone, Copy)]
-pub(crate) enum Property {
+#[allow(missing_docs, reason = "named as in AMQP")]
+pub enum Property {
     ContentType = 0,
     ContentEncoding = 1,
     Headers = 2,
@@ -32,8 +33,10 @@ pub(crate) enum Property {
     ClusterId = 13,
 }
 
+/// How the length of a property is known.
 #[derive(Clone, Copy)]
-pub(super) enum Size {
+pub enum Size {
+    /// It has this many bytes.
     Fixed(usize),
     /// After a length of this many bytes.
     Prefixed(usize),
@@ -41,15 +44,16 @@ pub(super) enum Size {
 
 const SHORT: Size = Size::Prefixed(1);
 const LONG: Size = Size::Prefixed(4);
+/// Of each property, by its place.
 #[rustfmt::skip]
-pub(super) const SIZES: [Size; 14] = [
+pub const SIZES: [Size; 14] = [
     SHORT, SHORT, LONG, Size::Fixed(1), Size::Fixed(1), SHORT, SHORT,
     SHORT, SHORT, Size::Fixed(8), SHORT, SHORT, SHORT, SHORT,
 ];
 
 /// The value of each property, without its length.
 #[derive(Clone, Default)]
-pub struct PropertyList<'a>(pub(super) [Option<Cow<'a, [u8]>>; SIZES.len()]);
+pub struct PropertyList<'a>(pub [Option<Cow<'a, [u8]>>; SIZES.len()]);
 
 /// One field of a table.
 struct Field<'a> {
@@ -68,7 +72,7 @@ pub fn timestamp(encoded: &[u8]) -> Option<u64> {
 }
 
 /// Stored properties without the sections that follow those of an AMQP 1.0 message.
-pub(super) fn without_sections(stored: &Bytes) -> Bytes {
+pub fn without_sections(stored: &Bytes) -> Bytes {
     let sections_bytes = read_values(stored, |_, _| {}).map_or(0, <[u8]>::len);
     stored.slice(..stored.len() - sections_bytes)
 }
@@ -96,14 +100,14 @@ impl<'a> PropertyList<'a> {
     }
 
     /// Parses those of a stored message. Also returns the sections that follow those of an AMQP 1.0 message.
-    pub(crate) fn parse_stored(encoded: &'a [u8]) -> Result<(Self, &'a [u8])> {
+    pub fn parse_stored(encoded: &'a [u8]) -> Result<(Self, &'a [u8])> {
         let mut list = Self::default();
         let sections = read_values(encoded, |place, value| list.0[place] = Some(value.into()))?;
         Ok((list, sections))
     }
 
     /// The length of [`encode`](Self::encode).
-    pub(crate) fn encoded_bytes(&self) -> usize {
+    pub fn encoded_bytes(&self) -> usize {
         let values = (self.0.iter().zip(SIZES)).filter_map(|(value, size)| Some((value.as_ref()?, size)));
         let lengths = values.map(|(value, size)| match size {
             Size::Prefixed(prefix_bytes) => prefix_bytes + value.len(),
@@ -112,7 +116,8 @@ impl<'a> PropertyList<'a> {
         size_of::<u16>() + lengths.sum::<usize>()
     }
 
-    pub(crate) fn encode(&self) -> Bytes {
+    /// As they are on the wire.
+    pub fn encode(&self) -> Bytes {
         let (mut flags, mut encoded) = (0, Vec::with_capacity(self.encoded_bytes()));
         encoded.put_u16(0);
         for (place, value) in self.0.iter().enumerate() {
@@ -127,22 +132,23 @@ impl<'a> PropertyList<'a> {
         encoded.into()
     }
 
-    pub(crate) fn get(&self, property: Property) -> Option<&[u8]> {
+    /// The value of a property, without its length.
+    pub fn get(&self, property: Property) -> Option<&[u8]> {
         self.0[property as usize].as_deref()
     }
 
     /// The value must have the property's size, or fit its length.
-    pub(crate) fn set(&mut self, property: Property, value: Option<Vec<u8>>) {
+    pub fn set(&mut self, property: Property, value: Option<Vec<u8>>) {
         self.0[property as usize] = value.map(Cow::Owned);
     }
 
     /// The headers. Bytes of a name that are not UTF-8 are replaced.
-    pub(crate) fn headers(&self) -> Result<FieldTable> {
+    pub fn headers(&self) -> Result<FieldTable> {
         table(self.get(Property::Headers).unwrap_or_default(), 0)
     }
 
     /// Adds an integer header without reading the others, of which none may have its name. The name has at most 255 bytes.
-    pub(super) fn append_header(&mut self, name: &str, number: i64) {
+    pub fn append_header(&mut self, name: &str, number: i64) {
         let others = self.get(Property::Headers).unwrap_or_default();
         let field = [
             others,
@@ -155,7 +161,7 @@ impl<'a> PropertyList<'a> {
     }
 
     /// Removes the headers of some names, and adds or replaces others.
-    pub(crate) fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
+    pub fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
         let is_changed = |name: &str| removed.contains(&name) || set.contains_key(name);
         let mut encoded = Vec::new();
         let mut input = self.get(Property::Headers).unwrap_or_default();
