@@ -13,6 +13,7 @@ mod like_rabbitmq;
 mod named_readers;
 mod outages;
 mod replace;
+mod runs;
 mod slow_workers;
 mod streams;
 mod transactions;

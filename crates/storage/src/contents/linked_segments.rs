@@ -11,16 +11,13 @@ use std::collections::BTreeSet;
 use super::live_bytes::id_of;
 use super::run::{self, PARTS};
 use super::volume::VolumeSummary;
-use super::{Id, LiveContent};
+use super::{Id, LiveContent, THIN};
 use crate::Log;
 use crate::chunk::ChunkKey;
 use crate::engine::{Engine, ValueFile, ValuePlace};
 use crate::error::StorageError;
 use crate::log::chunk_of;
 use crate::meta::LOG;
-
-/// A segment is linked only if at least `1 / ALIVE` of its bytes are live.
-const ALIVE: u64 = 2;
 
 /// A segment of the log that is to become a volume.
 #[derive(Debug, PartialEq, Eq)]
@@ -29,7 +26,7 @@ pub(super) struct LinkedSegment {
     pub(super) file: u64,
     /// Its chunks, or its runs and parts.
     pub(super) values: Vec<ValuePlace>,
-    /// Summary of its live contents.
+    /// The number and the range of its live contents, and the bytes of the whole file.
     pub(super) summary: VolumeSummary,
 }
 
@@ -78,9 +75,9 @@ impl<'a> LogFiles<'a> {
                 |(index, ..): &LiveContent| indexes.as_ref().is_none_or(|all| all.contains(index));
             let (inside, outside): (Vec<_>, Vec<_>) = rest[from..to].iter().copied().partition(is_inside);
             let alive: u64 = inside.iter().map(|(.., len)| u64::from(*len)).sum();
-            if file.ended.is_none_or(|bytes| alive * ALIVE < bytes) {
+            let Some(bytes) = file.ended.filter(|bytes| alive * THIN >= *bytes) else {
                 continue;
-            }
+            };
             others.extend_from_slice(&rest[..from]);
             others.extend(outside);
             linked.push(LinkedSegment {
@@ -88,7 +85,7 @@ impl<'a> LogFiles<'a> {
                 values,
                 summary: VolumeSummary {
                     count: inside.len() as u64,
-                    bytes: alive,
+                    bytes,
                     ids: inside.first().map(id_of).zip(inside.last().map(id_of)),
                     sealed: true,
                 },

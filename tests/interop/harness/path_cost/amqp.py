@@ -46,9 +46,10 @@ class Amqp:
         while self._method(spec.Basic.Ack).delivery_tag < self._published:
             pass
 
-    def consume(self, queue: str, count: int, window: int) -> None:
+    def consume(self, queue: str, count: int, window: int, arguments: dict[str, str] | None = None) -> None:
         """Acks `count` messages, a window at a time."""
-        self.call(spec.Basic.Qos(prefetch_count=window), spec.Basic.Consume(queue=queue, consumer_tag="c"))
+        consume = spec.Basic.Consume(queue=queue, consumer_tag="c", arguments=arguments)
+        self.call(spec.Basic.Qos(prefetch_count=window), consume)
         for tag in range(1, count + 1):
             while self._frame()[0] != BODY:
                 pass

@@ -12,12 +12,14 @@ import websocket
 
 from ..broker import HOST
 from ..cluster import binary
-from ..process import HarnessError
+from ..process import HarnessError, call
 from .amqp import Amqp
 from .load import QUEUE, Load
 
 # The further fields or headers of the message with a number.
 Fields = Callable[[int], dict[str, Any]]
+
+AMQP_HEADERS = {"group": "x-group", "dedup_id": "x-dedup-id", "delay_ms": "x-delay"}
 
 
 def no_fields(_: int) -> dict[str, Any]:
@@ -29,6 +31,50 @@ def publish_amqp(load: Load, headers: Fields = no_fields, exchange: str = "") ->
     for window in load.windows():
         properties = (pika.BasicProperties(headers=headers(number) or None) for number in window)
         client.publish(exchange, QUEUE, [(each, body) for each in properties])
+
+
+def publish_amqp_with(load: Load, fields: Fields) -> None:
+    """Sends the fields of the HTTP API in their AMQP form."""
+
+    def properties(given: dict[str, Any]) -> pika.BasicProperties:
+        headers = {header: given[name] for name, header in AMQP_HEADERS.items() if name in given}
+        expiration = str(given["ttl_ms"]) if "ttl_ms" in given else None
+        return pika.BasicProperties(headers=headers or None, expiration=expiration)
+
+    client, body = Amqp(load.node.amqp_port), load.body.encode()
+    for window in load.windows():
+        client.publish("", QUEUE, [(properties(fields(number)), body) for number in window])
+
+
+def publish_amqp1(load: Load) -> None:
+    _bench_amqp1(load, f"--fill={load.size.count}", "--publishers=1", f"--window={load.size.window}")
+
+
+def consume_amqp1(load: Load) -> None:
+    _bench_amqp1(load, "--drain", "--consumers=1", f"--prefetch={load.size.window}")
+
+
+def _bench_amqp1(load: Load, *options: str) -> None:
+    broker = [f"--amqp={load.node.url}", "--amqp-version=1.0", f"--queue={QUEUE}"]
+    with load.without_commands():
+        call([str(binary()), "bench", *broker, f"--size={load.size.body_bytes}", *options])
+
+
+def read_amqp(load: Load) -> None:
+    Amqp(load.node.amqp_port).consume(QUEUE, load.size.count, load.size.window, {"x-stream-offset": "first"})
+
+
+def read_events(load: Load) -> None:
+    with load.request("GET", f"/api/v1/queues/{QUEUE}/read?from=first", stream=True) as response:
+        lines = response.iter_lines(chunk_size=1 << 20)
+        messages = (line for line in lines if line.startswith(b"data: ") and b'"body"' in line)
+        for _ in range(load.size.count):
+            next(messages)
+
+
+def read_into_file(load: Load) -> None:
+    with tempfile.TemporaryFile("w") as file:
+        _command(load, ["read", QUEUE, "--from=first", f"--count={load.size.count}"], stdout=file)
 
 
 def consume_amqp(load: Load) -> None:
@@ -64,10 +110,10 @@ def consume_management(load: Load) -> None:
         load.post(f"/api/queues/%2F/{QUEUE}/get", **options)
 
 
-def publish_websocket(load: Load) -> None:
+def publish_websocket(load: Load, fields: Fields = no_fields) -> None:
     client = _WebSocket(load)
     for window in load.windows():
-        client.send({"op": "publish", "queue": QUEUE, "body": load.body} for _ in window)
+        client.send({"op": "publish", "queue": QUEUE, "body": load.body, **fields(number)} for number in window)
         client.take("result", len(window))
 
 

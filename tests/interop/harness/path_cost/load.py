@@ -4,6 +4,7 @@ import json
 import resource
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,6 +35,7 @@ class Load:
         self.node: Node = cluster.leader()
         self.body = "x" * size.body_bytes
         self.microseconds = 0.0
+        self._uncounted_seconds = 0.0
         self._session = requests.Session()
         self._session.trust_env = False
 
@@ -60,6 +62,13 @@ class Load:
         work()
         self.microseconds = (self._cpu_seconds() - before) / self.size.count * 1e6
 
+    @contextmanager
+    def without_commands(self) -> Iterator[None]:
+        """For a command that only stands in for a client's library."""
+        before = _seconds_of_commands()
+        yield
+        self._uncounted_seconds += _seconds_of_commands() - before
+
     def count(self, name: str) -> int:
         """One of the queue's counts."""
         return int(self.request("GET", f"/api/v1/queues/{QUEUE}").json()["counts"][name])
@@ -67,5 +76,9 @@ class Load:
     def _cpu_seconds(self) -> float:
         # Linux's id of a process's CPU clock. /proc has only hundredths of a second.
         clocks = (~node.process.pid << 3 | 2 for node in self.cluster.nodes if node.process)
-        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return sum(map(time.clock_gettime, clocks)) + commands.ru_utime + commands.ru_stime
+        return sum(map(time.clock_gettime, clocks)) + _seconds_of_commands() - self._uncounted_seconds
+
+
+def _seconds_of_commands() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
