@@ -45,7 +45,7 @@ async fn headers_choose_and_contents_come_along_if_asked_for() {
     let (_, page) = broker.browse(&reports).await.unwrap();
     let content = page.messages[0].content.clone().unwrap();
     assert_eq!(content.body, "b");
-    assert_eq!(content.headers, kind("report"));
+    assert_eq!(*content.headers, kind("report"));
     assert_eq!((content.routing_key.as_str(), content.priority), ("eu.new", 4));
 }
 

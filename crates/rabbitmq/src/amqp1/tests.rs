@@ -121,7 +121,7 @@ fn annotations_have_the_effects_of_headers() {
 #[test]
 fn a_native_message_is_converted() {
     let content = Content {
-        headers: [("colour".to_owned(), "red".to_owned())].into(),
+        headers: [("colour".to_owned(), "red".to_owned())].into_iter().collect(),
         body: Bytes::from_static(b"body"),
         priority: 3,
         ..Content::default()

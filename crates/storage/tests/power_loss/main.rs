@@ -289,7 +289,7 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
     journal_workload::check(&store, &Facts::read(ledger_text, Component::Journal), ledger)?;
     check_identity(&store, ledger_text, ledger)?;
     // Some runs write before the format is raised.
-    if seed % 4 != 0 {
+    if !seed.is_multiple_of(4) {
         store
             .raise_format()
             .map_err(|error| format!("raise the format: {error}"))?;

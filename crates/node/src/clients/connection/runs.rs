@@ -152,6 +152,10 @@ mod tests {
         }
     }
 
+    fn set_header(message: &mut Publication, name: &str, value: &str) {
+        message.content.headers.insert(name.to_owned(), value.to_owned());
+    }
+
     #[test]
     fn a_run_takes_no_message_that_could_get_an_answer_of_its_own() {
         assert!(run().takes(&to("jobs"), &message(|message| message.content.priority = 3)));
@@ -164,22 +168,8 @@ mod tests {
             |message| message.content.dedup_id.push('d'),
             |message| message.content.routing_key.push('s'),
             |message| message.content.body = vec![0; 1_001].into(),
-            |message| {
-                drop(
-                    message
-                        .content
-                        .headers
-                        .insert("n".to_owned(), "v".repeat(CONTENT_BYTES_MAX)),
-                )
-            },
-            |message| {
-                drop(
-                    message
-                        .content
-                        .headers
-                        .insert(DEDUP_CANCEL_HEADER.to_owned(), "true".to_owned()),
-                )
-            },
+            |message| set_header(message, "n", &"v".repeat(CONTENT_BYTES_MAX)),
+            |message| set_header(message, DEDUP_CANCEL_HEADER, "true"),
         ];
         for (number, change) in changes.into_iter().enumerate() {
             assert!(!run().takes(&to("jobs"), &message(change)), "change {number}");
