@@ -120,15 +120,21 @@ impl SledLog {
         }
     }
 
-    /// Rewrites the database if most of its file is unused, and returns the one to go on with. That is the old one if the
-    /// copy cannot be made. The log must be flushed, and this must be its only handle.
+    /// Frees what the log no longer needs, and returns the log to go on with. It must be flushed, and this must be its only handle.
     pub(crate) fn shrink(
         self,
         paths: &Paths,
         recovered: &Recovered,
         options: &Options,
     ) -> Result<Self, OpenError> {
-        self.db.remove_orphans()?;
+        let log = self.rewrite(paths, recovered, options)?;
+        // A rewrite drops the references of purged entries.
+        log.db.remove_orphans()?;
+        Ok(log)
+    }
+
+    /// Rewrites the database if most of its file is unused. The old one stays if the copy cannot be made.
+    fn rewrite(self, paths: &Paths, recovered: &Recovered, options: &Options) -> Result<Self, OpenError> {
         let (file_bytes, live_bytes) = (files::disk_bytes(&paths.log), recovered.stored_bytes);
         if file_bytes <= (OVERHEAD * live_bytes).saturating_add(options.log_unused_bytes_max) {
             return Ok(self);
@@ -197,6 +203,35 @@ fn copy_space(from: &dyn Engine, to: &dyn Engine, space: Space, first: &[u8]) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::chunk::ChunkKey;
+    use crate::{Record, Store};
+
+    #[test]
+    fn a_rewrite_frees_the_chunks_of_format_7_that_an_interrupted_purge_has_left() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options {
+            log_engine: Some(LogEngine::Sled),
+            log_unused_bytes_max: 0,
+            ..Options::default()
+        };
+        let store = Store::open(dir.path(), options.clone()).unwrap();
+        let entries = (1..=2).map(|index| Record::new(index, "entry".into()));
+        store.log.append(entries.collect(), Box::new(drop));
+        store.log.purge_to(2, "marker".into(), Box::new(drop));
+        store.close().unwrap();
+
+        let paths = Paths::new(dir.path());
+        let log = open(&paths, data_dir::FORMAT, &options).unwrap();
+        let recovered = Recovered::read(&*log.db, Some(&log.bodies), 0, 0).unwrap();
+        let (key, reference) = (ChunkKey::at(1, 0).encode(), b"\x04\0\0\0\0\0\0\0\x01");
+        log.files.put(Space(0), &reference[1..], b"chunk").unwrap();
+        log.db.put(LOG, &key, reference).unwrap();
+        log.db.flush().unwrap();
+
+        let log = log.shrink(&paths, &recovered, &options).unwrap();
+        assert_eq!(log.db.raw().get(LOG, &key).unwrap(), None);
+        assert_eq!(log.files.get(Space(0), &reference[1..]).unwrap(), None);
+    }
 
     #[test]
     fn a_copy_that_would_not_fit_is_not_begun() {
