@@ -519,7 +519,7 @@ impl Contents {
             }
             Ok(false)
         };
-        let mut merge_iter = MergeIter::new(volumes.to_vec(), (0, 0));
+        let mut merge_iter = MergeIter::new(volumes.to_vec(), (0, 0), usize::MAX);
         let mut wanted = std::iter::from_fn(|| {
             loop {
                 match merge_iter.step().transpose()? {
@@ -590,7 +590,16 @@ impl Contents {
     /// Iterates over the contents in id order, starting at `from`. Skips a content whose write a crash interrupted. A
     /// dropped volume stays on disk until the iterator is done with it.
     pub fn range(&self, from: (u64, u32)) -> impl Iterator<Item = Result<Content, StorageError>> + '_ {
-        let mut merge_iter = MergeIter::new(self.volumes(), from);
+        self.range_up_to(from, usize::MAX)
+    }
+
+    /// As [`range`](Self::range), but it ends before a content of more than `bytes_max` that would need further reads.
+    pub fn range_up_to(
+        &self,
+        from: (u64, u32),
+        bytes_max: usize,
+    ) -> impl Iterator<Item = Result<Content, StorageError>> + '_ {
+        let mut merge_iter = MergeIter::new(self.volumes(), from, bytes_max);
         std::iter::from_fn(move || {
             let step = merge_iter.step().transpose()?;
             Some(step.map(|(_, content)| content))
@@ -604,10 +613,11 @@ struct MergeIter {
     waiting: Vec<(Id, Arc<Volume>)>,
     cursors: Vec<Cursor>,
     from: Id,
+    bytes_max: usize,
 }
 
 impl MergeIter {
-    fn new(volumes: Vec<Arc<Volume>>, from: Id) -> Self {
+    fn new(volumes: Vec<Arc<Volume>>, from: Id, bytes_max: usize) -> Self {
         let mut waiting: Vec<_> = volumes
             .into_iter()
             .filter_map(|volume| {
@@ -620,6 +630,7 @@ impl MergeIter {
             waiting,
             cursors: Vec::new(),
             from,
+            bytes_max,
         }
     }
 
@@ -642,7 +653,7 @@ impl MergeIter {
                 .waiting
                 .pop_if(|(lowest, _)| least.is_none_or(|least| *lowest <= least))
             {
-                self.cursors.push(Cursor::new(volume, self.from));
+                self.cursors.push(Cursor::new(volume, self.from, self.bytes_max));
                 continue;
             }
             let Some(least) = least else { return Ok(None) };

@@ -126,7 +126,7 @@ impl Reader {
     /// Reads a window, and returns its first content, which has `bytes`. Blocks on the disk.
     fn read(&self, span: Span, is_sequential: bool, bytes: u32) -> Result<Bytes, ContentError> {
         let id = span.from;
-        let window = Window::read(&self.store, span, (self.applied)().max(id.index));
+        let window = Window::read(&self.store, span, bytes as usize, (self.applied)().max(id.index));
         if let Some((_, content)) = window.find(id) {
             let content = content.clone();
             self.cache
@@ -160,7 +160,7 @@ impl Reader {
             let (log, in_flight) = (reader.store.log.clone(), reader.in_flight.clone());
             // An error means that the runtime stops.
             let _ = blocking::read(&log, &in_flight, move || {
-                let window = Window::read(&reader.store, span, (reader.applied)());
+                let window = Window::read(&reader.store, span, 0, (reader.applied)());
                 reader.cache.lock().keep(window, true, reader.cache_bytes_max());
             })
             .await;
@@ -213,6 +213,10 @@ mod tests {
 
     /// A reader over a log with nothing in memory, applied up to `applied`.
     fn reader(applied: u64) -> (tempfile::TempDir, Arc<Reader>) {
+        reader_of(body, applied)
+    }
+
+    fn reader_of(body: fn(MessageId) -> Bytes, applied: u64) -> (tempfile::TempDir, Arc<Reader>) {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
             tail_bytes: 0,
@@ -293,11 +297,29 @@ mod tests {
     }
 
     #[test]
+    fn a_window_has_a_large_content_only_if_its_reader_wants_that() {
+        const LARGE: usize = 40_000;
+        let body = |id: MessageId| vec![0; if id.number == 1 { LARGE } else { 100 }].into();
+        let (_dir, reader) = reader_of(body, ENTRIES);
+        for index in [7, 17] {
+            let count = |number, wanted_bytes| {
+                let (from, bytes) = (MessageId { index, number }, 25_000);
+                let window = Window::read(&reader.store, Span { from, bytes }, wanted_bytes, ENTRIES);
+                window.contents.len()
+            };
+            assert_eq!(
+                [count(0, 100), count(1, 0), count(1, LARGE), count(2, 100)],
+                [1, 0, 1, 2]
+            );
+        }
+    }
+
+    #[test]
     fn a_window_has_only_the_contents_from_its_start_up_to_its_size() {
         let (_dir, reader) = reader(ENTRIES);
         for index in [7, 9, 17] {
             let from = MessageId { index, number: 2 };
-            let window = Window::read(&reader.store, Span { from, bytes: 25_000 }, ENTRIES);
+            let window = Window::read(&reader.store, Span { from, bytes: 25_000 }, 0, ENTRIES);
             let expected = Vec::from_iter(ids(index..=index + 1).skip(2).take(3).map(|id| (id, body(id))));
             assert_eq!(window.contents, expected);
             assert_eq!(

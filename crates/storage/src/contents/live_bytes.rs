@@ -99,7 +99,7 @@ impl OwnRanges {
 }
 
 fn own_ranges(volume: &Arc<Volume>, live: &[LiveContent]) -> Result<Vec<(Id, Id)>, StorageError> {
-    let mut cursor = Cursor::new(volume.clone(), (0, 0));
+    let mut cursor = Cursor::new(volume.clone(), (0, 0), usize::MAX);
     let (mut ranges, mut next_place) = (Vec::<(Id, Id)>::new(), 0);
     while let Some(id) = cursor.peek()? {
         cursor.take();

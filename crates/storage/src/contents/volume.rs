@@ -377,16 +377,18 @@ enum Next {
     Walk(Walk),
     /// At an entry of the log.
     Entry(u64),
+    /// At a content that is too large to be read.
+    Stop(Id),
     End,
 }
 
 impl Cursor {
-    /// Begins at an id.
-    pub(super) fn new(volume: Arc<Volume>, from: Id) -> Self {
+    /// Begins at an id. See [`Walk::new`] for `bytes_max`.
+    pub(super) fn new(volume: Arc<Volume>, from: Id, bytes_max: usize) -> Self {
         let from = volume.summary().ids.map_or(from, |(lowest, _)| from.max(lowest));
         let next = match volume.has_entries {
             true => Next::Entry(from.0),
-            false => Next::Walk(Walk::new(from)),
+            false => Next::Walk(Walk::new(from, bytes_max)),
         };
         Cursor {
             volume,
@@ -407,10 +409,11 @@ impl Cursor {
             match &mut self.next {
                 Next::Walk(walk) => {
                     if !walk.step(&*self.volume.engine()?, &mut self.ready)? {
-                        self.next = Next::End;
+                        self.next = walk.too_large().map_or(Next::End, Next::Stop);
                     }
                 }
                 &mut Next::Entry(index) => self.read_entry(index)?,
+                &mut Next::Stop(id) => return Ok(Some(id).filter(|id| self.volume.spans(*id))),
                 Next::End => break,
             }
         }
@@ -422,7 +425,7 @@ impl Cursor {
             .filter(|id| self.volume.spans(*id)))
     }
 
-    /// The content that was peeked at.
+    /// The content that was peeked at, unless it is too large.
     pub(super) fn take(&mut self) -> Option<Content> {
         self.ready.pop_front()
     }

@@ -22,11 +22,24 @@ pub(crate) struct Walk {
     from: Id,
     /// The lowest key that is still to be read. None before the first step.
     next: Option<Bytes>,
+    bytes_max: usize,
+    too_large: Option<Id>,
 }
 
 impl Walk {
-    pub(crate) fn new(from: Id) -> Self {
-        Self { from, next: None }
+    /// It ends before a content in parts that has more than `bytes_max`.
+    pub(crate) fn new(from: Id, bytes_max: usize) -> Self {
+        Self {
+            from,
+            next: None,
+            bytes_max,
+            too_large: None,
+        }
+    }
+
+    /// The content before which it has ended, if that was too large.
+    pub(super) fn too_large(&self) -> Option<Id> {
+        self.too_large
     }
 
     /// Reads one run, or all parts of one content, into `contents`. Returns false at the end. Skips a content that lacks a part.
@@ -45,11 +58,14 @@ impl Walk {
                 Kind::Run => contents.extend(Run::decode(&key, &value)?.contents_from(self.from)),
                 Kind::Part => {
                     last = Bytes::copy_from_slice(&run::encode_key((index, number), u16::MAX));
-                    if part == 0
-                        && (index, number) >= self.from
-                        && let Found::Whole(bytes) = find_parts(engine, (index, number), &key, &value)?
-                    {
-                        contents.push_back(Content { index, number, bytes });
+                    if part == 0 && (index, number) >= self.from {
+                        if run::decode_part(&key, &value)?.0 > self.bytes_max {
+                            self.too_large = Some((index, number));
+                            return Ok(false);
+                        }
+                        if let Found::Whole(bytes) = find_parts(engine, (index, number), &key, &value)? {
+                            contents.push_back(Content { index, number, bytes });
+                        }
                     }
                 }
             }

@@ -142,7 +142,7 @@ impl Bodies {
         index: u64,
         from: u32,
     ) -> impl Iterator<Item = Result<Content, StorageError>> {
-        let (mut walk, mut ready) = (Walk::new((index, from)), VecDeque::new());
+        let (mut walk, mut ready) = (Walk::new((index, from), usize::MAX), VecDeque::new());
         let mut next = move || {
             while ready.is_empty() && walk.step(&*self.files, &mut ready)? {}
             Ok(ready.pop_front().filter(|content| content.index == index))

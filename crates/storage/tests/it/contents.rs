@@ -324,6 +324,11 @@ fn what_was_put_comes_back_also_after_a_restart() {
         .map(|content| content.unwrap())
         .collect();
     assert_eq!(from, expected[10..]);
+    let up_to_large = store.contents.range_up_to((0, 0), 50_000).map(Result::unwrap);
+    let small = expected
+        .iter()
+        .take_while(|content| content.bytes.len() <= 50_000);
+    assert!(up_to_large.eq(small.cloned()));
     assert_eq!(
         volumes(dir.path()),
         [1, 2],
