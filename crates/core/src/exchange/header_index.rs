@@ -11,6 +11,7 @@ use super::headers::shorten;
 use super::router::BindingTarget;
 use super::{Headers, Node};
 use crate::command::Binding;
+use crate::limits::KEPT_VALUE_BYTES_MAX;
 
 /// The names of headers, each with whether its value matters.
 type Shape = Vec<(String, bool)>;
@@ -51,10 +52,18 @@ impl HeaderIndex {
     /// The destination of each matching binding, in the order of the bindings.
     pub(super) fn matching(&self, headers: Headers<'_>) -> impl Iterator<Item = Node> {
         let mut candidates = Vec::new();
+        // A long value is read once, however many shapes name it.
+        let mut shortened = BTreeMap::new();
         for shape in self.shapes.keys() {
             let digest = shape.iter().try_fold(0, |digest, (name, has_value)| {
                 let value = headers.values.get(name)?;
-                Some(extend(digest, name, has_value.then_some(value)))
+                let value = match has_value {
+                    true if value.len() > KEPT_VALUE_BYTES_MAX => {
+                        Some(&**shortened.entry(name).or_insert_with(|| shorten(value)))
+                    }
+                    _ => has_value.then_some(value.as_str()),
+                };
+                Some(extend(digest, name, value))
             });
             let Some(digest) = digest else { continue };
             let found = self.targets.range((digest, None)..);
@@ -79,7 +88,9 @@ fn keys_of(binding: &Binding) -> Vec<(Shape, u64)> {
         let shape = wanted
             .iter()
             .map(|(name, value)| ((*name).clone(), value.is_some()));
-        let digest = (wanted.iter()).fold(0, |digest, (name, value)| extend(digest, name, value.as_ref()));
+        let digest = wanted.iter().fold(0, |digest, (name, value)| {
+            extend(digest, name, value.as_deref().map(shorten).as_deref())
+        });
         (shape.collect(), digest)
     };
     let wanted = Vec::from_iter(binding.headers.iter().flat_map(|wanted| &wanted.headers));
@@ -89,12 +100,10 @@ fn keys_of(binding: &Binding) -> Vec<(Shape, u64)> {
     }
 }
 
-/// A long value and its [shortened](shorten) form give the same digest.
-fn extend(digest: u64, name: &str, value: Option<&String>) -> u64 {
+/// The value must be [shortened](shorten), because the message may have either form.
+fn extend(digest: u64, name: &str, value: Option<&str>) -> u64 {
     let digest = xxh3_64_with_seed(name.as_bytes(), digest);
-    value.map_or(digest, |value| {
-        xxh3_64_with_seed(shorten(value).as_bytes(), digest)
-    })
+    value.map_or(digest, |value| xxh3_64_with_seed(value.as_bytes(), digest))
 }
 
 fn header_count(binding: &Binding) -> usize {
