@@ -76,12 +76,13 @@ impl Answer {
     /// Bytes for those plus two queue names and three errors.
     const OVERHEAD_BYTES_MAX: usize = 4 * 1024;
 
-    fn push(&mut self, leased: Leased) {
+    /// `content_bytes` is [what its content takes](StateMachine::bytes_in_answer).
+    fn push(&mut self, leased: Leased, content_bytes: usize) {
         let dead_letter = leased.dead_letter.as_ref().map_or(0, |letter| {
             letter.origin.as_str().len() + letter.first_error.len() + letter.last_error.len()
         });
         let texts = leased.queue.as_str().len() + leased.last_error.len() + dead_letter;
-        self.bytes += Self::FIXED_BYTES + texts + leased.content_bytes as usize;
+        self.bytes += Self::FIXED_BYTES + texts + content_bytes;
         self.leased.push(leased);
     }
 }
@@ -106,6 +107,13 @@ impl StateMachine {
     pub fn can_deliver(&self, name: &QueueName) -> bool {
         let queue = self.names.get(name).map(|id| self.existing_queue(*id));
         queue.is_some_and(|queue| queue.may_deliver() && queue.next_ready().is_some())
+    }
+
+    /// At least the bytes of a queue's largest message. None if its messages are in shards.
+    #[must_use]
+    pub fn message_bytes_max(&self, name: &QueueName) -> Option<u64> {
+        let queue = self.existing_queue(*self.names.get(name)?);
+        (queue.head.settings.placement.is_none()).then_some(queue.message_bytes_max)
     }
 
     pub(crate) fn pull(&mut self, pull: &Pull<'_>) -> Outcome {
@@ -193,7 +201,8 @@ impl StateMachine {
             && let Some(position) = self.first_ready(queue, Allowed::Anything)
             && self.fits(&answer, queue, position)
         {
-            answer.push(self.grant(queue, position, holder, pull.lease));
+            let content_bytes = self.bytes_in_answer(queue, position);
+            answer.push(self.grant(queue, position, holder, pull.lease), content_bytes);
         }
         answer.leased
     }
@@ -203,8 +212,19 @@ impl StateMachine {
         if answer.leased.is_empty() || self.rules.has(OldRule::LeaseResponseUnlimited) {
             return true;
         }
-        let content_bytes = self.record(queue, position).content_bytes as usize;
+        let content_bytes = self.bytes_in_answer(queue, position);
         answer.bytes + content_bytes + Answer::OVERHEAD_BYTES_MAX <= limits::LEASE_ANSWER_BYTES_MAX
+    }
+
+    /// The most that a message's content takes in a response. That may have headers as text which the content has only in its AMQP
+    /// properties. Such a text is never longer than the properties.
+    fn bytes_in_answer(&self, queue: QueueId, position: u64) -> usize {
+        let record = self.record(queue, position);
+        let headers_bytes = match self.rules.has(OldRule::LeaseCountsHeadersOnce) {
+            true => 0,
+            false => record.properties_bytes,
+        };
+        record.content_bytes as usize + headers_bytes as usize
     }
 
     /// Assigns a queue's ready messages to its recipients.
@@ -411,7 +431,8 @@ impl StateMachine {
             recipients.insert(Turn::unranked(turn), Recipient::Waiter(request.0, request.1));
         }
         let holder = LeasedBy::Puller(Some(request.0));
-        share.push(self.grant(queue, position, holder, lease));
+        let content_bytes = self.bytes_in_answer(queue, position);
+        share.push(self.grant(queue, position, holder, lease), content_bytes);
     }
 
     pub(super) fn grant(

@@ -244,5 +244,7 @@ old_rules! {
         InitialOffsetIgnored,
         /// No message can be claimed by a deferral token.
         NoDeferrals,
+        /// The response to a lease has no room for headers that are derived from the properties.
+        LeaseCountsHeadersOnce,
     }
 }

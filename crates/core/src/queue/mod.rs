@@ -80,6 +80,8 @@ pub(crate) struct Queue {
     /// The dead letters that wait for their target.
     pub(crate) backlog: Backlog,
     pub(crate) tallies: Tallies,
+    /// At least the bytes of its largest message. It may differ after a restore, so apply never reads it.
+    pub(crate) message_bytes_max: u64,
     /// The recipients that could take a message now, ignoring a pause or a single active consumer, in service order.
     pub(crate) recipients: BTreeMap<Turn, Recipient>,
     /// All consumers, also those that have no free credit.
@@ -200,6 +202,7 @@ impl Queue {
             expired_grants: BTreeMap::new(),
             awaited_consumers: None,
             burst: Burst::default(),
+            message_bytes_max: 0,
             stream: None,
         }
     }

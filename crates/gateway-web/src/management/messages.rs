@@ -30,8 +30,9 @@ use crate::trace_context::TraceContext;
 const GET_COUNT_MAX: usize = 1_000;
 const GET_BYTES_MAX: usize = 16 << 20;
 const GET_WITHIN: Duration = Duration::from_secs(10);
-/// As JSON, the next messages are taken to have at most this many times the mean bytes of their queue's messages.
-const GET_SIZE_MARGIN: u64 = 4;
+/// As JSON, a message has at most this many times its bytes, because a control character takes six, plus its further fields.
+const JSON_FACTOR: u64 = 6;
+const JSON_FIELDS_BYTES: u64 = 1 << 10;
 /// A connection's commands wait for a leader without a limit of their own.
 const CALL_WITHIN: Duration = Duration::from_secs(15);
 
@@ -217,7 +218,7 @@ impl Get {
     }
 
     /// Leases the next messages together, so that they share commits. A surplus would be marked as redelivered, so it takes only as
-    /// many as are likely to fit into `bytes_max`.
+    /// many as would fit into `bytes_max` if each were the largest of the queue.
     async fn lease(
         &self,
         connection: &Connection,
@@ -225,8 +226,12 @@ impl Get {
         bytes_max: usize,
     ) -> Result<Vec<Leased>> {
         let counts = self.counts(connection).await;
-        let mean_bytes = counts.bytes / counts.ready.max(1) + 1;
-        let fitting = bytes_max as u64 / (GET_SIZE_MARGIN * mean_bytes);
+        let largest = connection.message_bytes_max(&self.queue).unwrap_or(counts.bytes);
+        let fitting = match JSON_FACTOR * counts.bytes + JSON_FIELDS_BYTES * counts.ready <= bytes_max as u64
+        {
+            true => counts.ready,
+            false => bytes_max as u64 / (JSON_FACTOR * largest + JSON_FIELDS_BYTES),
+        };
         let count = fitting.min(counts.ready).clamp(1, count_max as u64);
         let gets = (0..count).map(|_| connection.get(self.queue.clone(), !self.requeues));
         let mut leases = Vec::from_iter(try_join_all(gets).await?.into_iter().flatten());

@@ -83,10 +83,9 @@ async fn a_get_of_many_keeps_their_order_and_leaves_those_beyond_its_size() -> R
         anyhow::Ok(serde_json::from_value::<Vec<Value>>(response.json)?)
     };
     assert_eq!(get().await?.len(), 2);
-    let all_are_back = async || (client.describe_queue("q").await.ok()?.counts.ready == 300).then_some(());
-    nodes.cluster().wait_until("the release", all_are_back).await?;
 
     let got = get().await?;
+    assert!(got.iter().all(|message| message["redelivered"] == false));
     let got = got
         .iter()
         .map(|message| json!([message["payload"], message["message_count"]]));

@@ -134,6 +134,7 @@ impl StateMachine {
             order: _,
             lookup: _,
             tallies: _,
+            message_bytes_max: _,
             is_limited: _,
             recipients: _,
             standby: _,

@@ -8,7 +8,7 @@ use quorate_core::command::{
     Command, ExchangeSettingsPatch, Overflow, Publish, Request, SettingsPatch, Verdict,
 };
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, Millis, Timestamp, UserName};
+use quorate_core::ids::{ConsumerId, Millis, NodeId, Timestamp, UserName};
 
 use crate::log::{Log, SESSION, binding, declare_exchange, exchange, message, patch, queue};
 use crate::support;
@@ -144,6 +144,23 @@ fn the_limit_on_ready_bytes_counts_bodies_also_of_earlier_messages() {
             (0..9).for_each(|_| log.publish_content(200, 100));
             assert_eq!(log.counts("jobs").ready, expected, "{version}, {overflow:?}");
         }
+    }
+}
+
+#[test]
+fn the_response_to_a_lease_has_room_for_derived_headers_from_version_7_on() {
+    for (version, expected) in [(MachineVersion(6), 63), (MachineVersion::NEWEST, 42)] {
+        let mut log = Log::at(version);
+        log.declare("jobs", patch!());
+        (0..70).for_each(|_| log.publish_content(32 << 10, 32 << 10));
+        log.run(Command::Lease {
+            queue: queue("jobs"),
+            count_max: 1_000,
+            lease: None,
+            wait: Millis(0),
+            node: NodeId(1),
+        });
+        assert_eq!(log.counts("jobs").leased, expected, "{version}");
     }
 }
 

@@ -426,6 +426,12 @@ impl Connection {
         self.broker.known_queue_counts(name).await
     }
 
+    /// At least the bytes of a queue's largest message in this node's state. None if the queue is placed.
+    #[must_use]
+    pub fn message_bytes_max(&self, name: &QueueName) -> Option<u64> {
+        self.look(|state| state.message_bytes_max(name))
+    }
+
     /// An exchange's kind and settings in this node's state.
     #[must_use]
     pub fn exchange(&self, name: &ExchangeName) -> Option<(ExchangeKind, ExchangeSettings)> {

@@ -3,6 +3,9 @@
 //! An AMQP message has its headers in its properties, and most are only ever delivered over AMQP. So the text of its headers is not stored,
 //! and is derived when something reads it. The exception is the *extensions*, whose names begin with `x-`. The broker looks some of those up
 //! for every delivery.
+//!
+//! Headers whose text is longer than the properties, such as many numbers, are stored in full. So the stored size of a message bounds the
+//! size of its delivery, on which the limit of a lease's response depends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,6 +13,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::OnceLock;
 
 use bytes::Bytes;
+use prost::encoding::{btree_map, string};
 use quorate_amqp_properties::{FieldTable, PropertyList, text_headers};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -22,7 +26,7 @@ pub struct Headers(Form);
 
 #[derive(Clone)]
 enum Form {
-    /// `properties` is empty unless these are exactly its headers.
+    /// `properties` is empty unless these may be derived from it.
     Known { all: Map, properties: Bytes },
     Derived {
         extensions: Map,
@@ -36,7 +40,7 @@ impl Headers {
     #[must_use]
     pub fn of_properties(properties: &Bytes, table: &FieldTable) -> Self {
         let all = text_headers(table);
-        let properties = if all.is_empty() {
+        let properties = if all.is_empty() || encoded_bytes(&all) > properties.len() {
             Bytes::new()
         } else {
             properties.clone()
@@ -85,6 +89,11 @@ impl Headers {
 
 fn is_extension(name: &str) -> bool {
     name.starts_with("x-")
+}
+
+/// As a map field of protobuf.
+fn encoded_bytes(headers: &Map) -> usize {
+    btree_map::encoded_len(string::encoded_len, string::encoded_len, 1, headers)
 }
 
 fn derive(properties: &[u8], extensions: &Map) -> Map {
@@ -208,6 +217,15 @@ mod tests {
         assert!(matches!(&read.headers.0, Form::Derived { all, .. } if all.get().is_none()));
         assert_eq!(read.headers.get("task").unwrap(), "send-mail");
         assert_eq!(stored(read, true), (of_amqp(), 1));
+    }
+
+    #[test]
+    fn headers_that_are_longer_as_text_are_stored_in_full() {
+        let headers = table(["sent", "due"].map(|name| (name, i64::MAX.into())));
+        let mut list = PropertyList::default();
+        list.change_headers(&[], &headers).unwrap();
+        let properties = list.encode();
+        assert!(!Headers::of_properties(&properties, &headers).are_derivable_from(&properties));
     }
 
     #[test]
