@@ -112,8 +112,9 @@ def consume_management(load: Load) -> None:
 
 def publish_websocket(load: Load, fields: Fields = no_fields) -> None:
     client = _WebSocket(load)
+    request = {"op": "publish", "queue": QUEUE, "body": load.body}
     for window in load.windows():
-        client.send({"op": "publish", "queue": QUEUE, "body": load.body, **fields(number)} for number in window)
+        client.send({**request, **fields(number)} for number in window)
         client.take("result", len(window))
 
 
