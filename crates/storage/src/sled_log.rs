@@ -215,9 +215,12 @@ mod tests {
             ..Options::default()
         };
         let store = Store::open(dir.path(), options.clone()).unwrap();
-        let entries = (1..=2).map(|index| Record::new(index, "entry".into()));
-        store.log.append(entries.collect(), Box::new(drop));
-        store.log.purge_to(2, "marker".into(), Box::new(drop));
+        for index in 1..=2 {
+            let entry = Record::new(index, "entry".into());
+            store.log.append(vec![entry], Box::new(drop));
+            store.log.flush().unwrap();
+        }
+        store.log.purge_to(1, "marker".into(), Box::new(drop));
         store.close().unwrap();
 
         let paths = Paths::new(dir.path());
