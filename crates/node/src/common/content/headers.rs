@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 type Map = BTreeMap<String, String>;
 
-/// A map of names and values. See the [module](self).
+/// A map of names and values. Those of a stored AMQP message are derived from its properties when they are first read.
 #[derive(Clone, Deserialize)]
 #[serde(from = "Map")]
 pub struct Headers(Form);
