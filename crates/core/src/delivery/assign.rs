@@ -111,9 +111,9 @@ impl StateMachine {
 
     /// At least the bytes of a queue's largest message. None if its messages are in shards.
     #[must_use]
-    pub fn message_bytes_max(&self, name: &QueueName) -> Option<u64> {
+    pub fn largest_message_bytes(&self, name: &QueueName) -> Option<u64> {
         let queue = self.existing_queue(*self.names.get(name)?);
-        (queue.head.settings.placement.is_none()).then_some(queue.message_bytes_max)
+        (queue.head.settings.placement.is_none()).then_some(queue.largest_message_bytes)
     }
 
     pub(crate) fn pull(&mut self, pull: &Pull<'_>) -> Outcome {

@@ -81,7 +81,7 @@ pub(crate) struct Queue {
     pub(crate) backlog: Backlog,
     pub(crate) tallies: Tallies,
     /// At least the bytes of its largest message. It may differ after a restore, so apply never reads it.
-    pub(crate) message_bytes_max: u64,
+    pub(crate) largest_message_bytes: u64,
     /// The recipients that could take a message now, ignoring a pause or a single active consumer, in service order.
     pub(crate) recipients: BTreeMap<Turn, Recipient>,
     /// All consumers, also those that have no free credit.
@@ -202,7 +202,7 @@ impl Queue {
             expired_grants: BTreeMap::new(),
             awaited_consumers: None,
             burst: Burst::default(),
-            message_bytes_max: 0,
+            largest_message_bytes: 0,
             stream: None,
         }
     }

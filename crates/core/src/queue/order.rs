@@ -215,7 +215,7 @@ impl Queue {
         let record = self.records.get(position).expect("the caller saw it");
         let tally = self.tallies.of_mut(&record.state);
         *tally = tally.plus(Tally::of(record));
-        self.message_bytes_max = self.message_bytes_max.max(Tally::of(record).bytes);
+        self.largest_message_bytes = self.largest_message_bytes.max(Tally::of(record).bytes);
         self.order.enlist(position, record, &self.head);
         if record.state == State::Ready {
             self.order
@@ -254,7 +254,7 @@ impl Queue {
         self.isolated.remove(&position);
         self.groups.leave(record.group);
         if self.records.is_empty() {
-            self.message_bytes_max = 0;
+            self.largest_message_bytes = 0;
         }
         record
     }

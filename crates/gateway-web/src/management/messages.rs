@@ -226,7 +226,9 @@ impl Get {
         bytes_max: usize,
     ) -> Result<Vec<Leased>> {
         let counts = self.counts(connection).await;
-        let largest = connection.message_bytes_max(&self.queue).unwrap_or(counts.bytes);
+        let largest = connection
+            .largest_message_bytes(&self.queue)
+            .unwrap_or(counts.bytes);
         let fitting = match JSON_FACTOR * counts.bytes + JSON_FIELDS_BYTES * counts.ready <= bytes_max as u64
         {
             true => counts.ready,

@@ -134,7 +134,7 @@ impl StateMachine {
             order: _,
             lookup: _,
             tallies: _,
-            message_bytes_max: _,
+            largest_message_bytes: _,
             is_limited: _,
             recipients: _,
             standby: _,

@@ -428,8 +428,8 @@ impl Connection {
 
     /// At least the bytes of a queue's largest message in this node's state. None if the queue is placed.
     #[must_use]
-    pub fn message_bytes_max(&self, name: &QueueName) -> Option<u64> {
-        self.look(|state| state.message_bytes_max(name))
+    pub fn largest_message_bytes(&self, name: &QueueName) -> Option<u64> {
+        self.look(|state| state.largest_message_bytes(name))
     }
 
     /// An exchange's kind and settings in this node's state.
