@@ -75,16 +75,6 @@ impl Answer {
     const FIXED_BYTES: usize = 256;
     /// Bytes for those plus two queue names and three errors.
     const OVERHEAD_BYTES_MAX: usize = 4 * 1024;
-
-    /// `content_bytes` is [what its content takes](StateMachine::bytes_in_answer).
-    fn push(&mut self, leased: Leased, content_bytes: usize) {
-        let dead_letter = leased.dead_letter.as_ref().map_or(0, |letter| {
-            letter.origin.as_str().len() + letter.first_error.len() + letter.last_error.len()
-        });
-        let texts = leased.queue.as_str().len() + leased.last_error.len() + dead_letter;
-        self.bytes += Self::FIXED_BYTES + texts + content_bytes;
-        self.leased.push(leased);
-    }
 }
 
 impl Waiters {
@@ -201,8 +191,7 @@ impl StateMachine {
             && let Some(position) = self.first_ready(queue, Allowed::Anything)
             && self.fits(&answer, queue, position)
         {
-            let content_bytes = self.bytes_in_answer(queue, position);
-            answer.push(self.grant(queue, position, holder, pull.lease), content_bytes);
+            self.grant_into(&mut answer, queue, position, holder, pull.lease);
         }
         answer.leased
     }
@@ -214,6 +203,24 @@ impl StateMachine {
         }
         let content_bytes = self.bytes_in_answer(queue, position);
         answer.bytes + content_bytes + Answer::OVERHEAD_BYTES_MAX <= limits::LEASE_ANSWER_BYTES_MAX
+    }
+
+    fn grant_into(
+        &mut self,
+        answer: &mut Answer,
+        queue: QueueId,
+        position: u64,
+        holder: LeasedBy,
+        lease: Option<Millis>,
+    ) {
+        let content_bytes = self.bytes_in_answer(queue, position);
+        let leased = self.grant(queue, position, holder, lease);
+        let dead_letter = leased.dead_letter.as_ref().map_or(0, |letter| {
+            letter.origin.as_str().len() + letter.first_error.len() + letter.last_error.len()
+        });
+        let texts = leased.queue.as_str().len() + leased.last_error.len() + dead_letter;
+        answer.bytes += Answer::FIXED_BYTES + texts + content_bytes;
+        answer.leased.push(leased);
     }
 
     /// The most that a message's content takes in a response. That may have headers as text which the content has only in its AMQP
@@ -431,8 +438,7 @@ impl StateMachine {
             recipients.insert(Turn::unranked(turn), Recipient::Waiter(request.0, request.1));
         }
         let holder = LeasedBy::Puller(Some(request.0));
-        let content_bytes = self.bytes_in_answer(queue, position);
-        share.push(self.grant(queue, position, holder, lease), content_bytes);
+        self.grant_into(share, queue, position, holder, lease);
     }
 
     pub(super) fn grant(
