@@ -35,6 +35,7 @@ mod index;
 mod linked_segments;
 mod list;
 mod live_bytes;
+mod merge;
 mod progress;
 pub(crate) mod run;
 mod volume;
@@ -51,10 +52,11 @@ use parking_lot::Mutex;
 
 use self::linked_segments::LogFiles;
 use self::live_bytes::{LiveBytes, OwnRanges, id_of};
+use self::merge::MergeIter;
 pub use self::progress::TransferProgress;
 use self::run::Packer;
+use self::volume::Volume;
 pub(crate) use self::volume::sealed_data;
-use self::volume::{Cursor, Volume};
 use self::volume_cache::VolumeCache;
 use self::volume_set::VolumeSet;
 use self::walk::Found;
@@ -590,83 +592,19 @@ impl Contents {
     /// Iterates over the contents in id order, starting at `from`. Skips a content whose write a crash interrupted. A
     /// dropped volume stays on disk until the iterator is done with it.
     pub fn range(&self, from: (u64, u32)) -> impl Iterator<Item = Result<Content, StorageError>> + '_ {
-        self.range_up_to(from, usize::MAX)
+        MergeIter::new(self.volumes(), from, usize::MAX).contents()
     }
 
-    /// As [`range`](Self::range), but it ends before a content of more than `bytes_max` that would need further reads.
-    pub fn range_up_to(
+    /// The start of a [`range`](Self::range), at a cost that does not grow with the number of volumes. It ends after a few of them, and
+    /// before a content of more than `bytes_max` that would need further reads.
+    pub fn read_ahead(
         &self,
         from: (u64, u32),
         bytes_max: usize,
     ) -> impl Iterator<Item = Result<Content, StorageError>> + '_ {
-        let mut merge_iter = MergeIter::new(self.volumes(), from, bytes_max);
-        std::iter::from_fn(move || {
-            let step = merge_iter.step().transpose()?;
-            Some(step.map(|(_, content)| content))
-        })
-    }
-}
-
-/// Merges several volumes into one sequence in id order, without duplicates.
-struct MergeIter {
-    /// Volumes without a cursor yet, in descending order of their lowest ids.
-    waiting: Vec<(Id, Arc<Volume>)>,
-    cursors: Vec<Cursor>,
-    from: Id,
-    bytes_max: usize,
-}
-
-impl MergeIter {
-    fn new(volumes: Vec<Arc<Volume>>, from: Id, bytes_max: usize) -> Self {
-        let mut waiting: Vec<_> = volumes
-            .into_iter()
-            .filter_map(|volume| {
-                let (lowest, highest) = volume.summary().ids?;
-                (highest >= from).then_some((lowest, volume))
-            })
-            .collect();
-        waiting.sort_by_key(|(lowest, _)| std::cmp::Reverse(*lowest));
-        MergeIter {
-            waiting,
-            cursors: Vec::new(),
-            from,
-            bytes_max,
-        }
-    }
-
-    /// The next content, and the number of the newest volume that has it.
-    fn step(&mut self) -> Result<Option<(u64, Content)>, StorageError> {
-        loop {
-            let mut least: Option<Id> = None;
-            let mut ended = false;
-            for cursor in &mut self.cursors {
-                match cursor.peek()? {
-                    Some(id) => least = Some(least.map_or(id, |least| least.min(id))),
-                    None => ended = true,
-                }
-            }
-            if ended {
-                self.cursors
-                    .retain_mut(|cursor| !matches!(cursor.peek(), Ok(None)));
-            }
-            if let Some((_, volume)) = self
-                .waiting
-                .pop_if(|(lowest, _)| least.is_none_or(|least| *lowest <= least))
-            {
-                self.cursors.push(Cursor::new(volume, self.from, self.bytes_max));
-                continue;
-            }
-            let Some(least) = least else { return Ok(None) };
-            let mut best: Option<(u64, Content)> = None;
-            for cursor in &mut self.cursors {
-                if cursor.peek()? == Some(least)
-                    && let Some(content) = cursor.take()
-                    && best.as_ref().is_none_or(|(number, _)| *number < cursor.volume())
-                {
-                    best = Some((cursor.volume(), content));
-                }
-            }
-            return Ok(best);
-        }
+        let (volumes, end) = self.inner.volumes.lock().ahead(from);
+        let is_past = move |content: &Content| end.is_some_and(|end| content.id() >= end);
+        let contents = MergeIter::new(volumes, from, bytes_max).contents();
+        contents.take_while(move |content| !content.as_ref().is_ok_and(is_past))
     }
 }

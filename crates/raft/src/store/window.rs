@@ -77,7 +77,7 @@ impl Window {
 
     fn add_of_volumes(&mut self, store: &Store, limits: Limits) -> Option<()> {
         let from = (self.next.index, self.next.number);
-        for content in store.contents.range_up_to(from, limits.content_bytes) {
+        for content in store.contents.read_ahead(from, limits.content_bytes) {
             let Content { index, number, bytes } = content.ok()?;
             // A slice keeps its whole run or entry in memory.
             let content = match limits.bytes {

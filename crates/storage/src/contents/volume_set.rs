@@ -5,6 +5,9 @@ use std::sync::Arc;
 use super::Id;
 use super::volume::Volume;
 
+/// The most volumes that a read-ahead enters after those that span its start.
+const VOLUMES_AHEAD: usize = 4;
+
 /// The volumes of a node. All but the newest are sealed, so their ranges do not change.
 pub(super) struct VolumeSet {
     /// In ascending order of their numbers, and never empty: the last one is the newest.
@@ -49,10 +52,30 @@ impl VolumeSet {
 
     /// The volumes whose ranges include an id.
     pub(super) fn spanning(&self, id: Id) -> impl Iterator<Item = &Arc<Volume>> {
-        let begun = &self.spans[..self.spans.partition_point(|span| span.lowest <= id)];
-        let older = begun.iter().rev().take_while(move |span| span.reach >= id);
-        let older = older.filter(move |span| span.highest >= id);
         let newest = Some(self.newest()).filter(|volume| volume.spans(id));
-        older.map(|span| &self.all[span.place]).chain(newest)
+        self.older_spanning(id).chain(newest)
+    }
+
+    /// The volumes that have the next contents from an id on, and the id from which other volumes have some too.
+    pub(super) fn ahead(&self, from: Id) -> (Vec<Arc<Volume>>, Option<Id>) {
+        let (_, later) = self.split(from);
+        let next = later.iter().take(VOLUMES_AHEAD).map(|span| &self.all[span.place]);
+        let volumes = self.older_spanning(from).chain(next).chain([self.newest()]);
+        (
+            volumes.cloned().collect(),
+            later.get(VOLUMES_AHEAD).map(|span| span.lowest),
+        )
+    }
+
+    fn older_spanning(&self, id: Id) -> impl Iterator<Item = &Arc<Volume>> {
+        let (begun, _) = self.split(id);
+        let reaching = begun.iter().rev().take_while(move |span| span.reach >= id);
+        (reaching.filter(move |span| span.highest >= id)).map(|span| &self.all[span.place])
+    }
+
+    /// The spans that begin at or before an id, and those that begin after it.
+    fn split(&self, id: Id) -> (&[Span], &[Span]) {
+        self.spans
+            .split_at(self.spans.partition_point(|span| span.lowest <= id))
     }
 }

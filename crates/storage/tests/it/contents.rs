@@ -324,7 +324,7 @@ fn what_was_put_comes_back_also_after_a_restart() {
         .map(|content| content.unwrap())
         .collect();
     assert_eq!(from, expected[10..]);
-    let up_to_large = store.contents.range_up_to((0, 0), 50_000).map(Result::unwrap);
+    let up_to_large = store.contents.read_ahead((0, 0), 50_000).map(Result::unwrap);
     let small = expected
         .iter()
         .take_while(|content| content.bytes.len() <= 50_000);
@@ -334,6 +334,18 @@ fn what_was_put_comes_back_also_after_a_restart() {
         [1, 2],
         "what is written again begins a new one"
     );
+}
+
+#[test]
+fn a_read_ahead_leaves_out_no_content_and_enters_few_volumes() {
+    let dir = tempdir().unwrap();
+    let store = Store::open(dir.path(), volumes_of(10_000)).unwrap();
+    let written: Vec<_> = (1..=100).map(|index| of_len(index, 0, 1000)).collect();
+    put(&store, &written);
+    for (from, to) in [(1, 50), (15, 60), (51, 100)] {
+        let ahead = store.contents.read_ahead((from as u64, 0), usize::MAX);
+        assert_eq!(Vec::from_iter(ahead.map(Result::unwrap)), written[from - 1..to]);
+    }
 }
 
 #[test]
