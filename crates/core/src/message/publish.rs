@@ -142,21 +142,12 @@ impl StateMachine {
             Err(Rejection::QueueNotFound(queue)) => {
                 let exchange = ExchangeName::join(queue.vhost(), DEFAULT_EXCHANGE).ok();
                 let name = exchange.filter(|name| self.exchanges.names.contains_key(name));
-                let name = name.ok_or_else(|| Rejection::QueueNotFound(queue.clone()))?;
+                let name = name.ok_or(Rejection::QueueNotFound(queue))?;
                 let target = Target::Exchange {
                     name,
                     mandatory: false,
                 };
-                let mut messages = publish.messages.clone();
-                // The proposer may leave out a key that is the queue's name.
-                for message in &mut messages {
-                    message.routing_fields.get_or_insert_with(|| {
-                        Box::new(RoutingFields {
-                            routing_key: queue.as_str().to_owned(),
-                            ..RoutingFields::default()
-                        })
-                    });
-                }
+                let messages = publish.messages.clone();
                 self.publish(&Publish { target, messages }, first, contents)
                     .map(Reply::Published)
             }

@@ -110,8 +110,6 @@ pub(crate) struct Encoding {
     pub(crate) ignores_marks: bool,
     /// The machine version in force is at least 7, whose nodes derive the text of AMQP headers.
     pub(crate) derives_headers: bool,
-    /// The messages are those of a plain [run](crate::clients::connection::Run), whose queue needs no routing key.
-    pub(crate) leaves_out_keys: bool,
 }
 
 /// Encodes the messages of one command for the log, and enforces the command's limits.
@@ -195,10 +193,7 @@ impl<'a> Encoder<'a> {
             // Before they are copied.
             publication.content.check_headers()?;
         }
-        let mut routing_fields = match self.encoding.leaves_out_keys && !with_headers {
-            true => None,
-            false => publication.content.routing_fields(with_headers),
-        };
+        let mut routing_fields = publication.content.routing_fields(with_headers);
         if with_headers && !publication.typed_headers.is_empty() {
             routing_fields
                 .get_or_insert_default()

@@ -47,7 +47,7 @@ use crate::access::{Action, Identity};
 use crate::broker::Broker;
 use crate::common::content::Content;
 use crate::common::error::BrokerError;
-use crate::common::publication::{Encoder, Encoding, Publish};
+use crate::common::publication::{Encoder, Publish};
 use crate::common::task::Task;
 use crate::groups::Counter;
 pub use crate::groups::Pending;
@@ -311,12 +311,12 @@ impl Connection {
     /// Submits a publish, waiting for buffer space. The gateway must hold publishes back while the connection
     /// is [blocked](Availability::Blocked).
     pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
-        self.submit(0, Command::Publish, publish, false).await
+        self.submit(0, Command::Publish, publish).await
     }
 
     /// Like [`publish`](Self::publish), as an [offer](Command::Offer).
     pub async fn offer(&self, publish: Publish) -> Result<Pending, BrokerError> {
-        self.submit(0, Command::Offer, publish, false).await
+        self.submit(0, Command::Offer, publish).await
     }
 
     async fn submit(
@@ -324,12 +324,8 @@ impl Connection {
         channel: u16,
         command: fn(command::Publish) -> Command,
         publish: Publish,
-        leaves_out_keys: bool,
     ) -> Result<Pending, BrokerError> {
-        let encoding = Encoding {
-            leaves_out_keys,
-            ..self.broker.encoding_of(std::slice::from_ref(&publish))
-        };
+        let encoding = self.broker.encoding_of(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&encoding, self.broker.limits());
         let command = command(encoder.publish(publish)?);
         self.enqueue(channel, command, encoder.contents).await

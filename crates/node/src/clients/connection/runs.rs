@@ -1,9 +1,9 @@
 //! Runs: publishes that a client sends in a row to one queue, and that become one command with one answer.
 //!
-//! A command is applied or refused as a whole. So a run has only messages that would each get the same answer alone.
+//! A command is applied or refused as a whole. So a run has only messages that would each get the same answer alone. The exception is a run
+//! that is on its way when its queue gets a limit: if only a part of it fits, all of it is refused.
 
 use quorate_core::command::{Command, Target};
-use quorate_core::{MachineVersion, StateMachine};
 
 use super::{Connection, Pending};
 use crate::common::error::BrokerError;
@@ -21,8 +21,6 @@ pub struct Run {
     /// The bytes that later messages may count for. A run stays within the allowance, so that it is never taken for an upload.
     room_bytes: usize,
     body_bytes_max: usize,
-    /// Its queue needs no routing key: it has no dead-letter exchange.
-    leaves_out_keys: bool,
 }
 
 impl Connection {
@@ -37,26 +35,17 @@ impl Connection {
             },
             room_bytes: 0,
             body_bytes_max: self.limits().body_bytes,
-            leaves_out_keys: false,
         };
         if let Target::Queue(queue) = &run.publish.target
             && run.is_plain(&message)
-        {
-            self.look(|state: &StateMachine| {
-                let Some(settings) = state
+            && self.look(|state| {
+                let reads_no_header = state
                     .settings(queue)
-                    .filter(|settings| settings.dedup_header.is_none())
-                else {
-                    return;
-                };
-                run.room_bytes = if state.is_unlimited(queue) {
-                    ALLOWANCE_BYTES
-                } else {
-                    0
-                };
-                run.leaves_out_keys =
-                    settings.dead_letter_exchange.is_none() && state.machine_version() >= MachineVersion::V7;
-            });
+                    .is_some_and(|settings| settings.dedup_header.is_none());
+                reads_no_header && state.is_unlimited(queue)
+            })
+        {
+            run.room_bytes = ALLOWANCE_BYTES;
         }
         run.push(message);
         run
@@ -65,8 +54,7 @@ impl Connection {
     /// Submits a run as an [offer](Command::Offer), waiting for buffer space. Each channel is a publisher of its own, whose keyless
     /// messages share a partition.
     pub async fn offer_run(&self, channel: u16, run: Run) -> Result<Pending, BrokerError> {
-        self.submit(channel, Command::Offer, run.publish, run.leaves_out_keys)
-            .await
+        self.submit(channel, Command::Offer, run.publish).await
     }
 }
 
@@ -95,7 +83,7 @@ impl Run {
         self.publish.messages.push(message);
     }
 
-    /// Whether a message has no field for which it alone could be refused or dropped, and has the queue's name as its key.
+    /// Whether a message has no field for which it alone could be refused or dropped. The queue's name is a valid key.
     fn is_plain(&self, message: &Publication) -> bool {
         let Publication {
             content,
@@ -148,7 +136,6 @@ mod tests {
             },
             room_bytes: ALLOWANCE_BYTES,
             body_bytes_max: 1_000,
-            leaves_out_keys: true,
         }
     }
 
