@@ -246,5 +246,7 @@ old_rules! {
         NoDeferrals,
         /// The response to a lease has no room for headers that are derived from the properties.
         LeaseCountsHeadersOnce,
+        /// A dead letter without a routing key is routed by the name of the queue that it leaves, also if it has come from another.
+        KeylessLetterTakesEachName,
     }
 }

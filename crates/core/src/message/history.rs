@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Annotations, CopyId, DEFAULT_EXCHANGE, Selector, Settings};
-use crate::effect::DeadReason;
+use crate::effect::{DeadLetter, DeadReason};
 use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp, Token};
 use crate::legacy::{OldRule, Rules};
 use crate::limits::DEATHS_MAX;
@@ -109,6 +109,22 @@ impl StateMachine {
         }
     }
 
+    /// The key by which a message without one is routed when it leaves a queue as a dead letter. In a queue with a history it keeps the key
+    /// of its arrival, as on RabbitMQ, so that a retry queue sends it back to where it was published.
+    pub(crate) fn default_key<'a>(&self, letter: &'a Record, queue: &'a Head) -> &'a QueueName {
+        match letter.dead_letter() {
+            Some(last)
+                if queue.settings.dead_letter_history
+                    && !self.rules.has(OldRule::KeylessLetterTakesEachName) =>
+            {
+                letter
+                    .history()
+                    .map_or(&last.origin, |history| history.default_key(last))
+            }
+            _ => queue.origin(),
+        }
+    }
+
     /// The headers by which a message is routed when it leaves a queue as a dead letter: its own, and the
     /// `x-first-death-*` and `x-last-death-*` that an AMQP consumer will see.
     pub(crate) fn letter_headers<'a>(
@@ -167,6 +183,15 @@ impl Record {
 }
 
 impl DeathRecords {
+    /// The key of a dead letter that was published without one: the name of its first queue, or of its last if that keeps no history.
+    #[must_use]
+    pub fn default_key<'a>(&'a self, last: &'a DeadLetter) -> &'a QueueName {
+        match self.deaths.iter().any(|death| death.queue == last.origin) {
+            true => &self.deaths[0].queue,
+            false => &last.origin,
+        }
+    }
+
     /// The message leaves a queue with these settings.
     pub(crate) fn add_death(
         &mut self,

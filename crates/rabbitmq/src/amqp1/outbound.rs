@@ -251,7 +251,7 @@ impl Delivery<'_> {
         added
             .0
             .extend(modified.map(|(name, value)| (name.as_str(), value.to_vec())));
-        let published = Published::of(self.queue, self.dead_letter, content);
+        let published = Published::of(self.queue, self.dead_letter, &history, content);
         let (exchange, routing_key) = published.after(&history.route);
         added.insert("x-exchange", &exchange.into());
         added.insert("x-routing-key", &routing_key.into());

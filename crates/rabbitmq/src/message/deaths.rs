@@ -62,9 +62,10 @@ impl<'a> Published<'a> {
     pub(crate) fn of(
         queue: &'a QueueName,
         dead_letter: Option<&'a DeadLetter>,
+        history: &'a DeathRecords,
         content: &'a Content,
     ) -> Self {
-        let published_to = dead_letter.map_or(queue, |letter| &letter.origin);
+        let published_to = dead_letter.map_or(queue, |letter| history.default_key(letter));
         Self {
             exchange: shown(&content.exchange),
             // A native publish to a queue is one through the default exchange.

@@ -353,8 +353,8 @@ pub(super) fn outbound_from(
     content: &Content,
     details: &LeaseDetails,
 ) -> (ShortString, ShortString, Bytes) {
-    let published = deaths::Published::of(queue, dead_letter, content);
     let history = deaths::history(dead_letter, details);
+    let published = deaths::Published::of(queue, dead_letter, &history, content);
     let (exchange, routing_key) = published.after(&history.route);
     let counts_deliveries = redelivered && details.is_durable;
     let is_native = content.amqp_properties.is_empty();

@@ -19,7 +19,7 @@ use crate::queue::{Page, Pages};
 /// What a dead-letter exchange can route a message by. Persisted in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Fields {
-    /// None = the name of its queue.
+    /// None = its [default key](StateMachine::default_key).
     pub(crate) routing_key: Option<String>,
     pub(crate) extra_keys: Vec<String>,
     /// The exchange that it was published to.

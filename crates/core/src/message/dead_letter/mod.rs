@@ -330,7 +330,8 @@ impl StateMachine {
             let keys = match changed_key {
                 Some(own) => Keys { own, extra: &[] },
                 None => Keys {
-                    own: published.routing_key.unwrap_or(queue.head.origin().as_str()),
+                    own: (published.routing_key)
+                        .unwrap_or_else(|| self.default_key(letter, &queue.head).as_str()),
                     extra: published.extra_keys,
                 },
             };

@@ -150,6 +150,34 @@ fn delayed(key: &str, ms: u64) -> NewMessage {
 }
 
 #[test]
+fn a_message_without_a_key_comes_back_from_a_retry_queue_from_version_7_on() {
+    for (version, has_history, rounds) in [
+        (MachineVersion(6), true, 0),
+        (MachineVersion::NEWEST, true, 3),
+        (MachineVersion::NEWEST, false, 3),
+    ] {
+        let Stored { mut log, .. } = Stored::new(version, ExchangeKind::Direct, &patch!());
+        log.run(Command::Bind(binding("out", "a", "a")));
+        log.update(
+            "a",
+            patch!(dead_letter_exchange: Some(exchange("in")), dead_letter_history: has_history),
+        );
+        log.update("work", to_out());
+        log.publish("a", &[0]);
+        let goes_round = |_: &u32| {
+            log.reject_all("a", false);
+            log.reject_all("work", false);
+            log.counts("a").ready == 1
+        };
+        assert_eq!(
+            (0..3).take_while(goes_round).count(),
+            rounds,
+            "{version}, {has_history}"
+        );
+    }
+}
+
+#[test]
 fn a_batch_of_unread_letters_has_room_for_their_annotations_as_text() {
     let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Headers, &to_out());
     stored.log.run(by_header("a", "kind", "paid"));
