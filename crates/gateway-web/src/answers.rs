@@ -3,7 +3,9 @@
 //! Consecutive publishes share commits, and so do consecutive settlements. Any other request waits for those before it. So an ack never
 //! takes effect before a publish that precedes it has been answered.
 
-use futures_util::future::BoxFuture;
+use std::collections::BTreeMap;
+
+use futures_util::future::{BoxFuture, join_all};
 use quorate_node::broker::{Answered, Published};
 use quorate_node::config::MESSAGES_PER_REQUEST_MAX;
 use quorate_node::{Broker, BrokerError};
@@ -90,31 +92,20 @@ impl Answers {
         self.known.drain(..)
     }
 
-    /// Sends them as one command.
+    /// Sends them as one command for each Raft group, so that the outage of a shard fails only its own requests.
     pub(crate) async fn send_settlements(&mut self) {
         let Some(broker) = self.settler.take() else {
             return;
         };
-        let requests = std::mem::take(&mut self.settlements);
         self.lease_count = 0;
-        let all = requests
-            .iter()
-            .flat_map(|(_, request)| request.settlements.clone());
-        let is_alone = requests.len() == 1;
-        let mut outcome = (broker.settle(None, all.collect()).await).map(|(_, results)| results.into_iter());
-        for (id, request) in requests {
-            let result = match &mut outcome {
-                Ok(results) => {
-                    let own = results.by_ref().take(request.settlements.len()).collect();
-                    request.answer(own, &broker)
-                }
-                // Another request may be at fault, such as one for a shard that is unavailable.
-                Err(error) if !is_alone && is_about_one_part(error) => request.send(&broker).await,
-                Err(error) => Err(error.clone().into()),
-            };
-            self.known
-                .push(Answer::new(id, result.map(|result| encoded(&result))));
+        let mut by_groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (place, (id, request)) in self.settlements.drain(..).enumerate() {
+            let groups = broker.groups_of_settlements(&request.settlements);
+            by_groups.entry(groups).or_default().push((place, id, request));
         }
+        let answers = join_all(by_groups.into_values().map(|requests| settle(&broker, requests))).await;
+        let by_place = BTreeMap::from_iter(answers.into_iter().flatten());
+        self.known.extend(by_place.into_values());
     }
 
     async fn wait_for_publishes(&mut self) {
@@ -143,6 +134,28 @@ impl Answer {
         };
         Self { id, result, problem }
     }
+}
+
+/// Sends the requests as one command. Each answer has the place of its request.
+async fn settle(broker: &Broker, requests: Vec<(usize, Id, Settling)>) -> Vec<(usize, Answer)> {
+    let all = requests
+        .iter()
+        .flat_map(|(.., request)| request.settlements.clone());
+    let (is_alone, mut answers) = (requests.len() == 1, Vec::new());
+    let mut outcome = (broker.settle(None, all.collect()).await).map(|(_, results)| results.into_iter());
+    for (place, id, request) in requests {
+        let result = match &mut outcome {
+            Ok(results) => {
+                let own = results.by_ref().take(request.settlements.len()).collect();
+                request.answer(own, broker)
+            }
+            // Another request may be at fault.
+            Err(error) if !is_alone && is_about_one_part(error) => request.send(broker).await,
+            Err(error) => Err(error.clone().into()),
+        };
+        answers.push((place, Answer::new(id, result.map(|result| encoded(&result)))));
+    }
+    answers
 }
 
 /// Whether a command was refused for something that only some of its leases may have.

@@ -5,6 +5,7 @@ use futures_util::SinkExt as _;
 use serde_json::{Value, json};
 
 use super::{Nodes, WebSocket};
+use crate::placements::{nodes_of, place, settled};
 
 impl WebSocket {
     /// Sends the requests in one write, with their numbers as ids, and returns their answers.
@@ -100,5 +101,33 @@ async fn each_settlement_has_its_own_answer() -> Result<()> {
         "acked",
     ];
     assert_eq!(Vec::from_iter(answers.iter().map(outcome)), expected);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn the_outage_of_a_shard_fails_no_ack_of_another_queue() -> Result<()> {
+    let nodes = Nodes::start(5).await?;
+    let client = place(nodes.cluster(), "placed", 1).await?;
+    client.declare_queue("jobs").send().await?;
+    let mut acks = Vec::new();
+    for queue in ["jobs", "placed"] {
+        client.publish(queue, "x").await?;
+        let leased = client.lease(queue).send().await?;
+        acks.push(json!({ "op": "ack", "token": leased[0].token() }));
+    }
+    let leader = nodes.cluster().leader().await?;
+    let mut socket = nodes.websocket(leader).await?;
+    let replicas = nodes_of(&settled(nodes.cluster()).await?[0])?;
+    for node in replicas.into_iter().filter(|node| *node != leader).take(2) {
+        nodes.cluster().pause(node)?;
+    }
+
+    let answers = socket.ask_together(acks).await?;
+    assert_eq!(
+        answers[0]["result"]["results"][0]["result"], "acked",
+        "{answers:?}"
+    );
+    assert!(answers[1]["problem"].is_object(), "{answers:?}");
     Ok(())
 }
