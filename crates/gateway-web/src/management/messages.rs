@@ -5,15 +5,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
 use quorate_node::BrokerError;
 use quorate_node::activity::Count;
 use quorate_node::broker::Publish;
 use quorate_node::connection::{Availability, Connection};
 use quorate_node::memory::Use;
-use quorate_node::types::{
-    Leased, QueueCounts, QueueName, Rejection, Reply, Settlement, Target, Verdict, VhostName,
-};
+use quorate_node::types::{QueueCounts, QueueName, Rejection, Reply, Settlement, Target, Verdict, VhostName};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::message::{self, Inbound, Outbound};
 use quorate_rabbitmq::requeue::Requeue;
@@ -185,15 +182,10 @@ impl Get {
         let (mut messages, mut settlements, start) = (Vec::new(), Vec::new(), Instant::now());
         let mut memory = call.broker.account().charge(Use::Work, 0);
         while messages.len() < self.count && memory.bytes() < GET_BYTES_MAX && start.elapsed() < GET_WITHIN {
-            let leases = self.lease(
-                connection,
-                self.count - messages.len(),
-                GET_BYTES_MAX - memory.bytes(),
-            );
-            let leases = leases.await?;
-            if leases.is_empty() {
-                break;
-            }
+            let fitting = self.fitting(connection, GET_BYTES_MAX - memory.bytes()).await;
+            let count = fitting.clamp(1, self.count - messages.len());
+            let leases = connection.get_up_to(count, &self.queue, !self.requeues).await?;
+            let is_last = leases.len() < count;
             let mut left = self.counts(connection).await.ready + leases.len() as u64;
             for leased in leases {
                 let token = leased.token;
@@ -213,18 +205,15 @@ impl Get {
                     settlements.push(Settlement { token, verdict });
                 }
             }
+            if is_last {
+                break;
+            }
         }
         Ok((format!("[{}]", messages.join(",")), settlements))
     }
 
-    /// Leases the next messages together, so that they share commits. A surplus would be marked as redelivered, so it takes only as
-    /// many as would fit into `bytes_max` if each were the largest of the queue.
-    async fn lease(
-        &self,
-        connection: &Connection,
-        count_max: usize,
-        bytes_max: usize,
-    ) -> Result<Vec<Leased>> {
+    /// How many ready messages would fit into `bytes_max` if each were the largest of the queue. A surplus would be marked as redelivered.
+    async fn fitting(&self, connection: &Connection, bytes_max: usize) -> usize {
         let counts = self.counts(connection).await;
         let largest = connection
             .largest_message_bytes(&self.queue)
@@ -234,11 +223,7 @@ impl Get {
             true => counts.ready,
             false => bytes_max as u64 / (JSON_FACTOR * largest + JSON_FIELDS_BYTES),
         };
-        let count = fitting.min(counts.ready).clamp(1, count_max as u64);
-        let gets = (0..count).map(|_| connection.get(self.queue.clone(), !self.requeues));
-        let mut leases = Vec::from_iter(try_join_all(gets).await?.into_iter().flatten());
-        leases.sort_by_key(|leased| leased.token.grant);
-        Ok(leases)
+        fitting.min(counts.ready) as usize
     }
 
     async fn counts(&self, connection: &Connection) -> QueueCounts {

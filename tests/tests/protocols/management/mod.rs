@@ -95,6 +95,25 @@ async fn a_get_of_many_keeps_their_order_and_leaves_those_beyond_its_size() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_get_that_finds_fewer_than_are_ready_counts_as_one_empty_get() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    client.declare_queue("q").send().await?;
+    let one_group = (0..20).map(|_| Message::new("x").group("g"));
+    client.publish_all("q", one_group).await?;
+    let body = r#"{"count":20,"ackmode":"ack_requeue_true","encoding":"auto"}"#;
+    let got = nodes.http(0, "POST /api/queues/%2F/q/get", body).await?.json;
+    assert_eq!(got.as_array().map(Vec::len), Some(1));
+
+    let empty_gets = async || {
+        let queue = nodes.http(0, "GET /api/queues/%2F/q", "").await.ok()?.json;
+        (queue["message_stats"]["get_empty"].as_u64()).filter(|count| *count > 0)
+    };
+    assert_eq!(nodes.cluster().wait_until("the count", empty_gets).await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_get_removes_its_messages_only_if_its_response_is_sent() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     let client = nodes.cluster().client().await?;

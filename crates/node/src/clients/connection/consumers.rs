@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_core::MachineVersion;
 use quorate_core::command::{Command, SettingsPatch, Settlement};
@@ -175,11 +176,29 @@ impl Connection {
     /// Leases the next message of a queue until it is settled or the connection ends. A get that `removes` is one whose caller
     /// acks or rejects the message as soon as that is sent.
     pub async fn get(&self, queue: QueueName, removes: bool) -> Result<Option<Leased>, BrokerError> {
+        Ok(self.get_up_to(1, &queue, removes).await?.pop())
+    }
+
+    /// As [`get`](Self::get), for several messages that share commits. Finding fewer counts as one empty get.
+    pub async fn get_up_to(
+        &self,
+        count: usize,
+        queue: &QueueName,
+        removes: bool,
+    ) -> Result<Vec<Leased>, BrokerError> {
         let consumer = match removes && self.broker.machine_version() >= MachineVersion::V7 {
             true => ConsumerId::REMOVING_GET,
             false => ConsumerId::GET,
         };
-        self.across_moves(|| self.get_once(&queue, consumer)).await
+        let gets = (0..count).map(|_| self.across_moves(|| self.get_once(queue, consumer)));
+        let mut leases = Vec::from_iter(try_join_all(gets).await?.into_iter().flatten());
+        leases.sort_by_key(|leased| leased.token.grant);
+        if leases.len() < count
+            && let Some(id) = self.look(|state| state.queue_named(queue))
+        {
+            self.counter().add_to_queue(id, Count::GotEmpty, 1);
+        }
+        Ok(leases)
     }
 
     /// As [`get`](Self::get), for a message that was deferred under this token. None = the lease does not expire.
@@ -228,16 +247,10 @@ impl Connection {
         let attached = self.session().await?;
         // Its own requeues may still be on their way to a partition, or wait for a move.
         self.wait_for_shards().await;
-        let leased = Session::get(attached, &self.requester, queue, consumer, |group| {
+        Session::get(attached, &self.requester, queue, consumer, |group| {
             self.entry.0.note_use(group);
         })
-        .await?;
-        if leased.is_none()
-            && let Some(id) = self.look(|state| state.queue_named(queue))
-        {
-            self.counter().add_to_queue(id, Count::GotEmpty, 1);
-        }
-        Ok(leased)
+        .await
     }
 
     /// [`Session::wait_for_event`]. If the session fails, the connection becomes [closed](super::Availability::Closed).
