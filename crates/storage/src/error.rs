@@ -134,7 +134,7 @@ pub enum OpenError {
         known: u32,
     },
     /// The directory's format is too old for this program to read.
-    #[error("{} has format {found}, this program reads {known} and later; nothing was changed. To go on with this release, move the data directory away and start the node with an empty one, one node after the other: it joins as a new node and copies everything from the others; then remove the old node id from the cluster", file.display())]
+    #[error("{} has format {found}, this program reads {known} and later; nothing was changed. To go on with this release, replace one node after the other: move its data directory away, start it with an empty one, and run `quorate cluster add` with its peer address. It then replaces the old member, and copies everything from the others", file.display())]
     OlderFormat {
         /// The file that says so.
         file: PathBuf,
@@ -144,7 +144,7 @@ pub enum OpenError {
         known: u32,
     },
     /// A data file is damaged, missing, or older than the writes that this node has acknowledged.
-    #[error("{} is damaged: {what}. This node must not continue with it. To restore the node, move its data directory away and start it with an empty one: it joins as a new node and copies everything from the others; then remove the old node id from the cluster", file.display())]
+    #[error("{} is damaged: {what}. This node must not continue with it. To restore the node, move its data directory away, start it with an empty one, and run `quorate cluster add` with its peer address. It then replaces the old member, and copies everything from the others", file.display())]
     Damaged {
         /// The file or directory that failed its check.
         file: PathBuf,

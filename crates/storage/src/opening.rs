@@ -125,7 +125,7 @@ fn report_engine(dir: &Path, engine: LogEngine, wanted: Option<LogEngine>) {
         Some(wanted) => tracing::warn!(
             %dir,
             "log-engine is {wanted}, but this data directory was created with {name} and keeps it. To change the engine, \
-             replace the node: start it with an empty data directory, add it to the cluster, and remove the old node id"
+             replace the node: start it with an empty data directory, and run `quorate cluster add` with its peer address"
         ),
     }
 }

@@ -206,7 +206,7 @@ fn missing_and_damaged_files(engine: LogEngine) {
             matches!(&error, OpenError::Damaged { .. }) && error.to_string().contains(file),
             "{error}"
         );
-        assert!(error.to_string().contains("it joins as a new node"), "{error}");
+        assert!(error.to_string().contains("`quorate cluster add`"), "{error}");
     }
 }
 
