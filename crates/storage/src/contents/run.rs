@@ -240,9 +240,11 @@ impl Run {
         Some(self.contents[at].1.clone())
     }
 
-    pub(super) fn contents_from(self, from: Id) -> impl Iterator<Item = Content> {
-        let wanted = self.contents.into_iter().filter(move |(id, _)| *id >= from);
-        wanted.map(|((index, number), bytes)| Content { index, number, bytes })
+    pub(super) fn contents_from(&self, from: Id) -> impl Iterator<Item = Content> {
+        let wanted = self.contents.iter().filter(move |(id, _)| *id >= from);
+        wanted
+            .cloned()
+            .map(|((index, number), bytes)| Content { index, number, bytes })
     }
 }
 

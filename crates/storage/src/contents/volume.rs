@@ -299,16 +299,14 @@ impl Volume {
 
     /// Looks for a content.
     pub(super) fn find(&self, id: Id) -> Result<Found, StorageError> {
-        if let Some(run) = self.slot.kept(id) {
-            return Ok(run.find(id).map_or(Found::Nothing, Found::Whole));
-        }
-        if self.has_entries {
-            let Some(run) = self.entry(id.0)? else {
-                return Ok(Found::Nothing);
-            };
-            let found = run.find(id).map_or(Found::Nothing, Found::Whole);
-            self.slot.keep(Arc::new(run));
-            return Ok(found);
+        let run = match self.has_entries {
+            true => self.entry(id.0)?,
+            false => self.slot.kept(id),
+        };
+        if self.has_entries || run.is_some() {
+            return Ok(run
+                .and_then(|run| run.find(id))
+                .map_or(Found::Nothing, Found::Whole));
         }
         // Runs do not overlap: it is under the next lower key, or nowhere.
         let wanted = run::encode_key(id, 0);
@@ -331,8 +329,11 @@ impl Volume {
         }
     }
 
-    /// The contents of an entry, if this is a segment of the log that has it.
-    fn entry(&self, index: u64) -> Result<Option<Run>, StorageError> {
+    /// The contents of an entry, if this is a segment of the log that has it. They are cached, because small windows read it in steps.
+    fn entry(&self, index: u64) -> Result<Option<Arc<Run>>, StorageError> {
+        if let Some(run) = self.slot.kept((index, 0)) {
+            return Ok(Some(run));
+        }
         let split = self
             .volume_cache
             .split
@@ -347,7 +348,9 @@ impl Volume {
         };
         let contents = split(&record)
             .map_err(|problem| StorageError::corrupt(format!("the contents of entry {index}: {problem}")))?;
-        Ok(Some(Run::of_entry(index, contents)))
+        let run = Arc::new(Run::of_entry(index, contents));
+        self.slot.keep(Arc::clone(&run));
+        Ok(Some(run))
     }
 }
 

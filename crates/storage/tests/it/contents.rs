@@ -337,6 +337,32 @@ fn what_was_put_comes_back_also_after_a_restart() {
 }
 
 #[test]
+fn two_read_aheads_in_one_entry_of_a_linked_segment_read_it_once() {
+    let dir = tempdir().unwrap();
+    let store = open_keeping(dir.path(), LogEngine::Segments);
+    let written =
+        Vec::from_iter((1..=20).flat_map(|index| (0..10).map(move |number| of_len(index, number, 1000))));
+    for index in 1..=20 {
+        store
+            .log
+            .append(vec![entry(index, &written)], Box::new(Result::unwrap));
+        store.log.flush().unwrap();
+    }
+    cover(&store, &written);
+    let read = |from, place| {
+        store
+            .contents
+            .read_ahead(from, usize::MAX)
+            .nth(place)
+            .unwrap()
+            .unwrap()
+    };
+    let (first, again) = (read((2, 0), 5), read((2, 5), 0));
+    assert_eq!(first, written[15]);
+    assert_eq!(first.bytes.as_ptr(), again.bytes.as_ptr());
+}
+
+#[test]
 fn a_read_ahead_leaves_out_no_content_and_enters_few_volumes() {
     let dir = tempdir().unwrap();
     let store = Store::open(dir.path(), volumes_of(10_000)).unwrap();
