@@ -39,12 +39,16 @@ const UNUSED: &[(&str, &str)] = &[
     ),
 ];
 
+/// It counts as a command of its own.
+const RUN: &str = "an Offer of several messages";
+
 /// One seed nearly always uses everything.
 const SEEDS_MAX: u64 = 4;
 
 pub(crate) fn check() {
     let defaults = Settings::default();
     let mut missing = BTreeSet::from_iter(commands().chain(defaults.pairs().map(|(name, _)| name)));
+    missing.insert(RUN);
     for (name, _) in UNUSED {
         assert!(
             missing.remove(name),
@@ -113,6 +117,9 @@ fn used_in(audit: &Path) -> BTreeSet<String> {
                 let settings = request["settings"]["changed"].as_array().into_iter().flatten();
                 let names = settings.chain([&request["command"]]).filter_map(Value::as_str);
                 used.extend(names.map(str::to_owned));
+                if request["command"] == "Offer" && request["count"].as_u64() > Some(1) {
+                    used.insert(RUN.to_owned());
+                }
             }
         }
     }

@@ -64,6 +64,7 @@ impl Mixed {
             .await?;
         let (batch, count) = (Some(me.recorder().number()), rng.random_range(10..60));
         let (mut unconfirmed, mut sent, mut next_at) = (BTreeMap::<u64, Pending>::new(), 0, Instant::now());
+        let mut run = Vec::new().into_iter();
         loop {
             let has_more = sent < count && me.is_running();
             if !has_more && unconfirmed.is_empty() {
@@ -73,15 +74,20 @@ impl Mixed {
                 biased;
                 event = timeout(CALL_LIMIT, channel.next()) => confirm(event.map_err(|_| channel.give_up())??, &mut unconfirmed),
                 () = sleep_until(next_at), if has_more && unconfirmed.len() < WINDOW => {
-                    let message = match repeatable.choose(rng).filter(|_| rng.random_bool(0.1)) {
+                    if run.len() == 0 && rng.random_bool(0.05) {
+                        run = plain_run(me, batch, rng).into_iter();
+                    }
+                    let message = run.next().unwrap_or_else(|| match repeatable.choose(rng).filter(|_| rng.random_bool(0.1)) {
                         Some(earlier) => earlier.clone(),
                         None => Publish { batch, ..self.message(me, self.any_route(rng), rng) },
-                    };
+                    });
                     repeatable.extend(message.dedup_id.is_some().then(|| message.clone()));
                     channel.publish(&message);
                     sent += 1;
                     unconfirmed.insert(sent, me.recorder().ask([Record::Publish(message)]));
-                    next_at = Instant::now() + pause(rng);
+                    if run.len() == 0 {
+                        next_at = Instant::now() + pause(rng);
+                    }
                 }
             }
         }
@@ -167,16 +173,12 @@ impl Mixed {
         if route.exchange == DELAYING {
             letter = letter.delay(Duration::from_millis(rng.random_range(1..1_500)));
         }
-        Publish {
-            exchange: true,
-            routing_keys: route.keys,
-            ..letter.record(me.process(), &route.exchange)
-        }
+        routed(me, &letter, route)
     }
 
     /// A new message, with some of the options of the run's features.
     pub(super) fn letter(&self, me: &Participant, may_delay: bool, rng: &mut StdRng) -> Letter {
-        let key = me.key(u32::try_from(me.recorder().number()).expect("a run is short"));
+        let key = new_key(me);
         let mut letter = Letter::new(key);
         if self.uses(Feature::Groups, 0.3, rng) {
             letter = letter.group(format!("g{}", rng.random_range(0..4)));
@@ -195,6 +197,27 @@ impl Mixed {
         }
         letter
     }
+}
+
+/// Messages without options for one queue. If they are sent at once, the gateway submits them as one command.
+fn plain_run(me: &Participant, batch: Option<u64>, rng: &mut StdRng) -> Vec<Publish> {
+    let queue = WORK_QUEUES.choose(rng).expect("there are some");
+    Vec::from_iter((0..rng.random_range(2..7)).map(|_| Publish {
+        batch,
+        ..routed(me, &Letter::new(new_key(me)), Route::new("", &[queue]))
+    }))
+}
+
+fn routed(me: &Participant, letter: &Letter, route: Route) -> Publish {
+    Publish {
+        exchange: true,
+        routing_keys: route.keys,
+        ..letter.record(me.process(), &route.exchange)
+    }
+}
+
+fn new_key(me: &Participant) -> u64 {
+    me.key(u32::try_from(me.recorder().number()).expect("a run is short"))
 }
 
 pub(super) async fn select_transactions(channel: &mut Channel) -> Result<(), Failure> {
