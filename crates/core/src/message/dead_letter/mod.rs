@@ -220,6 +220,7 @@ impl StateMachine {
             mut queues,
             flows,
             missing,
+            has_read_key,
             ..
         } = routed;
         if let Err(Blocked::NoTarget { .. }) = found {
@@ -235,7 +236,8 @@ impl StateMachine {
         let is_discarded = queues.iter().eq([&queue])
             && self.existing_queue(queue).head.settings.discard_dead_letters
             && matches!(reason, DeadReason::Expired | DeadReason::DroppedByLimit)
-            && !self.rules.has(OldRule::OwnTargetKeepsLetters);
+            && !self.rules.has(OldRule::OwnTargetKeepsLetters)
+            && !(has_read_key && self.is_routed_by_own_name(queue, letter, fields.as_deref()));
         queues.retain(|target| !circular(*target));
         let has_targets = !queues.is_empty();
         let arrival = self.arrival(queue, letter, reason, &queues, fields.as_deref());
@@ -290,6 +292,13 @@ impl StateMachine {
             fields,
             arrival,
         })
+    }
+
+    /// Whether a letter has no key, and is routed by the name of the queue that it leaves. Nobody has chosen that route for it.
+    fn is_routed_by_own_name(&self, queue: QueueId, letter: &Record, fields: Option<&Fields>) -> bool {
+        let queue = self.existing_queue(queue);
+        let key = (queue.changed_key(letter)).or(self.published(letter, fields).routing_key);
+        key.is_none() && self.default_key(letter, &queue.head) == queue.head.origin()
     }
 
     /// The queues to which dead letters of a queue go, whether or not they can take

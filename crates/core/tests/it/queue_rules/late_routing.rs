@@ -178,6 +178,25 @@ fn a_message_without_a_key_comes_back_from_a_retry_queue_from_version_7_on() {
 }
 
 #[test]
+fn an_expired_message_that_only_lacks_a_key_is_not_dropped_as_a_cycle() {
+    for (key, dead) in [("work", 0), ("", 1)] {
+        let settings = SettingsPatch {
+            message_ttl: Some(Millis(100)),
+            ..to_out()
+        };
+        let Stored { mut log, .. } = Stored::new(MachineVersion::NEWEST, ExchangeKind::Direct, &settings);
+        log.run(Command::Bind(binding("out", "work", "work")));
+        log.run(Command::Publish(Publish::to_queue(
+            queue("work"),
+            vec![message(key, 0)],
+        )));
+        log.pass(200);
+        let counts = log.counts("work");
+        assert_eq!((counts.ready, counts.dead), (0, dead), "key {key:?}");
+    }
+}
+
+#[test]
 fn a_batch_of_unread_letters_has_room_for_their_annotations_as_text() {
     let mut stored = Stored::new(MachineVersion::NEWEST, ExchangeKind::Headers, &to_out());
     stored.log.run(by_header("a", "kind", "paid"));
