@@ -3,11 +3,12 @@
 //! Consecutive publishes share commits, and so do consecutive settlements. Any other request waits for those before it. So an ack never
 //! takes effect before a publish that precedes it has been answered.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::{BoxFuture, join_all};
 use quorate_node::broker::{Answered, Published};
 use quorate_node::config::MESSAGES_PER_REQUEST_MAX;
+use quorate_node::types::QueueId;
 use quorate_node::{Broker, BrokerError};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -48,7 +49,8 @@ pub(crate) struct Publishing {
 pub(crate) struct Answers {
     known: Vec<Answer>,
     publishes: Vec<(Id, Publishing)>,
-    settlements: Vec<(Id, Settling)>,
+    /// By the queues of their leases, each with its place. Those sets do not overlap, so their commands may be applied in any order.
+    settlements: BTreeMap<BTreeSet<QueueId>, Vec<(usize, Id, Settling)>>,
     /// The caller of the settlements, and the number of their leases.
     settler: Option<Broker>,
     lease_count: usize,
@@ -67,12 +69,7 @@ impl Answers {
             Ok(Begun::Publishing(publishing)) => return self.publishes.push((id, publishing)),
             Ok(Begun::Settling(broker, settling)) => {
                 self.wait_for_publishes().await;
-                if self.lease_count + settling.settlements.len() > MESSAGES_PER_REQUEST_MAX {
-                    self.send_settlements().await;
-                }
-                self.lease_count += settling.settlements.len();
-                self.settler = Some(broker);
-                return self.settlements.push((id, settling));
+                return self.add_settling(id, broker, settling).await;
             }
             Ok(Begun::Done(result)) => Ok(result),
             Err(problem) => Err(problem),
@@ -92,20 +89,39 @@ impl Answers {
         self.known.drain(..)
     }
 
-    /// Sends them as one command for each Raft group, so that the outage of a shard fails only its own requests.
+    /// Sends them as one command for each set of queues, so that the outage of a shard fails no request for another queue.
     pub(crate) async fn send_settlements(&mut self) {
         let Some(broker) = self.settler.take() else {
             return;
         };
         self.lease_count = 0;
-        let mut by_groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for (place, (id, request)) in self.settlements.drain(..).enumerate() {
-            let groups = broker.groups_of_settlements(&request.settlements);
-            by_groups.entry(groups).or_default().push((place, id, request));
-        }
-        let answers = join_all(by_groups.into_values().map(|requests| settle(&broker, requests))).await;
+        let commands = std::mem::take(&mut self.settlements).into_values();
+        let answers = join_all(commands.map(|requests| settle(&broker, requests))).await;
         let by_place = BTreeMap::from_iter(answers.into_iter().flatten());
         self.known.extend(by_place.into_values());
+    }
+
+    async fn add_settling(&mut self, id: Id, broker: Broker, settling: Settling) {
+        let queues = BTreeSet::from_iter(
+            settling
+                .settlements
+                .iter()
+                .map(|settlement| settlement.token.queue),
+        );
+        let could_overtake =
+            |earlier: &BTreeSet<QueueId>| *earlier != queues && !earlier.is_disjoint(&queues);
+        if self.lease_count + settling.settlements.len() > MESSAGES_PER_REQUEST_MAX
+            || self.settlements.keys().any(could_overtake)
+        {
+            self.send_settlements().await;
+        }
+        let place = self.settlements.values().map(Vec::len).sum();
+        self.lease_count += settling.settlements.len();
+        self.settler = Some(broker);
+        self.settlements
+            .entry(queues)
+            .or_default()
+            .push((place, id, settling));
     }
 
     async fn wait_for_publishes(&mut self) {

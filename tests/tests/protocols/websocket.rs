@@ -105,6 +105,32 @@ async fn each_settlement_has_its_own_answer() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_ack_for_several_queues_overtakes_no_release() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    let mut tokens = Vec::new();
+    for queue in ["jobs", "mails"] {
+        client.declare_queue(queue).send().await?;
+        client.publish(queue, "x").await?;
+        tokens.push(client.lease(queue).send().await?[0].token().to_owned());
+    }
+    let requests = [
+        json!({ "op": "release", "token": tokens[1] }),
+        json!({ "op": "ack", "tokens": tokens }),
+    ];
+    let answers = nodes.websocket(0).await?.ask_together(requests).await?;
+    assert_eq!(
+        answers[0]["result"]["results"][0]["result"], "released",
+        "{answers:?}"
+    );
+    assert_eq!(
+        answers[1]["result"]["results"][0]["result"], "acked",
+        "{answers:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn the_outage_of_a_shard_fails_no_ack_of_another_queue() -> Result<()> {
     let nodes = Nodes::start(5).await?;

@@ -1,6 +1,5 @@
 //! Pull leases and settlements (ack, nack, release, extend, dead-letter).
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -155,13 +154,6 @@ impl Broker {
         check_count("settlements", settlements.len())?;
         let (position, reply) = self.propose(id, Command::Settle { settlements }).await?;
         settled(position, reply)
-    }
-
-    /// The Raft groups whose answers these settlements need. If one does not answer, [`settle`](Self::settle) fails for all.
-    #[must_use]
-    pub fn groups_of_settlements(&self, settlements: &[Settlement]) -> BTreeSet<ShardId> {
-        let group = |settlement: &Settlement| self.groups().group_of_token(settlement.token);
-        settlements.iter().map(group).collect()
     }
 
     /// The first half of [`settle`](Self::settle). Settlements enter the log in submission order, regardless
