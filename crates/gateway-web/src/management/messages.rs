@@ -185,7 +185,10 @@ impl Get {
             let fitting = self.fitting(connection, GET_BYTES_MAX - memory.bytes()).await;
             let count = fitting.clamp(1, self.count - messages.len());
             let leases = connection.get_up_to(count, &self.queue, !self.requeues).await?;
-            let is_last = leases.len() < count;
+            // Fewer than `count` is not the end: several gets may have met the same small partition.
+            if leases.is_empty() {
+                break;
+            }
             let mut left = self.counts(connection).await.ready + leases.len() as u64;
             for leased in leases {
                 let token = leased.token;
@@ -204,9 +207,6 @@ impl Get {
                     let verdict = self.verdict.clone();
                     settlements.push(Settlement { token, verdict });
                 }
-            }
-            if is_last {
-                break;
             }
         }
         Ok((format!("[{}]", messages.join(",")), settlements))

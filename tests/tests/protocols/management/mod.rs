@@ -114,6 +114,22 @@ async fn a_get_that_finds_fewer_than_are_ready_counts_as_one_empty_get() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_get_takes_all_messages_of_uneven_partitions() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = crate::placements::place(nodes.cluster(), "q", 4).await?;
+    client.publish_all("q", ["x"; 40].map(Message::new)).await?;
+    for group in 0..12 {
+        client
+            .publish("q", Message::new("x").group(group.to_string()))
+            .await?;
+    }
+    let body = r#"{"count":100,"ackmode":"ack_requeue_true","encoding":"auto"}"#;
+    let got = nodes.http(0, "POST /api/queues/%2F/q/get", body).await?.json;
+    assert_eq!(got.as_array().map(Vec::len), Some(52));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_get_removes_its_messages_only_if_its_response_is_sent() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     let client = nodes.cluster().client().await?;

@@ -179,7 +179,7 @@ impl Connection {
         Ok(self.get_up_to(1, &queue, removes).await?.pop())
     }
 
-    /// As [`get`](Self::get), for several messages that share commits. Finding fewer counts as one empty get.
+    /// As [`get`](Self::get), for several messages that share commits. Finding none counts as one empty get.
     pub async fn get_up_to(
         &self,
         count: usize,
@@ -193,7 +193,7 @@ impl Connection {
         let gets = (0..count).map(|_| self.across_moves(|| self.get_once(queue, consumer)));
         let mut leases = Vec::from_iter(try_join_all(gets).await?.into_iter().flatten());
         leases.sort_by_key(|leased| leased.token.grant);
-        if leases.len() < count
+        if leases.is_empty()
             && let Some(id) = self.look(|state| state.queue_named(queue))
         {
             self.counter().add_to_queue(id, Count::GotEmpty, 1);
