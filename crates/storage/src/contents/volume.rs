@@ -41,6 +41,9 @@ use crate::files;
 use crate::log::Entries;
 use crate::meta::{self, LOG};
 
+/// A smaller entry of a linked segment is cheap to read again, and thousands of them would make the cache slow to search.
+const CACHED_ENTRY_BYTES_MIN: usize = 4 << 10;
+
 /// How many spaces a volume has.
 const SPACES: usize = 2;
 const META: Space = Space(0);
@@ -349,7 +352,9 @@ impl Volume {
         let contents = split(&record)
             .map_err(|problem| StorageError::corrupt(format!("the contents of entry {index}: {problem}")))?;
         let run = Arc::new(Run::of_entry(index, contents));
-        self.slot.keep(Arc::clone(&run));
+        if run.bytes() >= CACHED_ENTRY_BYTES_MIN {
+            self.slot.keep(Arc::clone(&run));
+        }
         Ok(Some(run))
     }
 }

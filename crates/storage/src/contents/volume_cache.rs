@@ -22,7 +22,7 @@ use crate::options::Split;
 /// Volumes that stay open regardless of the memory limit: a sequential reader needs the end of one and the start of the
 /// next.
 const OPEN_MIN: usize = 2;
-/// Bytes of runs cached per volume. At least `RUNS_MIN` runs are cached regardless.
+/// Bytes of runs cached per volume. The `OPEN_MIN` volumes that were used last keep `RUNS_MIN` runs regardless.
 const RUNS_BYTES: usize = 1 << 20;
 const RUNS_MIN: usize = 2;
 /// An open volume's index is estimated at `1 / INDEX_SHARE` of the volume's bytes.
@@ -106,11 +106,16 @@ impl Slot {
 
     /// Caches a run.
     pub(super) fn keep(&self, run: Arc<Run>) {
+        self.runs.lock().push_back(run);
+        self.trim(RUNS_MIN);
+    }
+
+    /// Drops the oldest runs beyond `RUNS_BYTES`, but keeps `count_min`.
+    fn trim(&self, count_min: usize) {
         let mut runs = self.runs.lock();
-        runs.push_back(run);
         let mut bytes: usize = runs.iter().map(|run| run.bytes()).sum();
         while bytes > RUNS_BYTES
-            && runs.len() > RUNS_MIN
+            && runs.len() > count_min
             && let Some(oldest) = runs.pop_front()
         {
             bytes -= oldest.bytes();
@@ -147,6 +152,9 @@ impl VolumeCache {
             let takes = RUNS_BYTES as u64 + bytes / INDEX_SHARE;
             open.retain(|(other, _)| !Arc::ptr_eq(other, slot));
             open.push_back((Arc::clone(slot), takes));
+            if let Some((older, _)) = open.iter().nth_back(OPEN_MIN) {
+                older.trim(0);
+            }
             let mut total: u64 = open.iter().map(|(_, takes)| takes).sum();
             while total > self.bytes_max
                 && open.len() > OPEN_MIN

@@ -363,6 +363,29 @@ fn two_read_aheads_in_one_entry_of_a_linked_segment_read_it_once() {
 }
 
 #[test]
+fn only_the_volumes_that_were_read_last_keep_large_entries_in_memory() {
+    let dir = tempdir().unwrap();
+    let options = Options {
+        log_segment_bytes: 3 << 20,
+        ..keeping(LogEngine::Segments, 3 << 20)
+    };
+    let store = Store::open(dir.path(), options).unwrap();
+    let written = Vec::from_iter((1..=20).map(|index| of_len(index, 0, 1_100_000)));
+    for index in 1..=20 {
+        store
+            .log
+            .append(vec![entry(index, &written)], Box::new(Result::unwrap));
+        store.log.flush().unwrap();
+    }
+    cover(&store, &written);
+    let read = |index| store.contents.get(index, 0, 1_100_000).unwrap().unwrap();
+    let first = read(2);
+    assert_eq!(read(2).as_ptr(), first.as_ptr());
+    (4..=20).map(read).for_each(drop);
+    assert_ne!(read(2).as_ptr(), first.as_ptr());
+}
+
+#[test]
 fn a_read_ahead_leaves_out_no_content_and_enters_few_volumes() {
     let dir = tempdir().unwrap();
     let store = Store::open(dir.path(), volumes_of(10_000)).unwrap();
