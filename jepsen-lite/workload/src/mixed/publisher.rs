@@ -12,14 +12,14 @@ use rand::seq::IndexedRandom as _;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::link::{Channel, Event, Failure, Link};
-use super::plan::{DELAYING, Route, STREAM, WORK_QUEUES};
+use super::plan::{DELAYING, LOOSE, Route, STREAM, WORK_QUEUES};
 use super::{CALL_LIMIT, Feature, Mixed, PAUSE, speaks_amqp1};
 use crate::letter::Letter;
 use crate::native::Native;
 use crate::participant::Participant;
 use crate::recorder::Pending;
 
-/// The most publishes of a channel that wait for their confirms.
+/// A channel waits when this many of its publishes are unconfirmed.
 const WINDOW: usize = 32;
 
 impl Mixed {
@@ -64,7 +64,6 @@ impl Mixed {
             .await?;
         let (batch, count) = (Some(me.recorder().number()), rng.random_range(10..60));
         let (mut unconfirmed, mut sent, mut next_at) = (BTreeMap::<u64, Pending>::new(), 0, Instant::now());
-        let mut run = Vec::new().into_iter();
         loop {
             let has_more = sent < count && me.is_running();
             if !has_more && unconfirmed.is_empty() {
@@ -74,20 +73,18 @@ impl Mixed {
                 biased;
                 event = timeout(CALL_LIMIT, channel.next()) => confirm(event.map_err(|_| channel.give_up())??, &mut unconfirmed),
                 () = sleep_until(next_at), if has_more && unconfirmed.len() < WINDOW => {
-                    if run.len() == 0 && rng.random_bool(0.05) {
-                        run = plain_run(me, batch, rng).into_iter();
+                    let messages = match repeatable.choose(rng).filter(|_| rng.random_bool(0.1)) {
+                        Some(earlier) => vec![earlier.clone()],
+                        None if rng.random_bool(0.05) => plain_run(me, batch, rng),
+                        None => vec![Publish { batch, ..self.message(me, self.any_route(rng), rng) }],
+                    };
+                    for message in messages {
+                        repeatable.extend(message.dedup_id.is_some().then(|| message.clone()));
+                        channel.publish(&message);
+                        sent += 1;
+                        unconfirmed.insert(sent, me.recorder().ask([Record::Publish(message)]));
                     }
-                    let message = run.next().unwrap_or_else(|| match repeatable.choose(rng).filter(|_| rng.random_bool(0.1)) {
-                        Some(earlier) => earlier.clone(),
-                        None => Publish { batch, ..self.message(me, self.any_route(rng), rng) },
-                    });
-                    repeatable.extend(message.dedup_id.is_some().then(|| message.clone()));
-                    channel.publish(&message);
-                    sent += 1;
-                    unconfirmed.insert(sent, me.recorder().ask([Record::Publish(message)]));
-                    if run.len() == 0 {
-                        next_at = Instant::now() + pause(rng);
-                    }
+                    next_at = Instant::now() + pause(rng);
                 }
             }
         }
@@ -199,9 +196,13 @@ impl Mixed {
     }
 }
 
-/// Messages without options for one queue. If they are sent at once, the gateway submits them as one command.
+/// Messages without options for one queue. They are sent in one write, so the gateway submits them as one command.
 fn plain_run(me: &Participant, batch: Option<u64>, rng: &mut StdRng) -> Vec<Publish> {
-    let queue = WORK_QUEUES.choose(rng).expect("there are some");
+    // Each work queue may have a limit, which rules out a run.
+    let queue = match rng.random_bool(0.5) {
+        true => LOOSE,
+        false => WORK_QUEUES.choose(rng).expect("there are some"),
+    };
     Vec::from_iter((0..rng.random_range(2..7)).map(|_| Publish {
         batch,
         ..routed(me, &Letter::new(new_key(me)), Route::new("", &[queue]))
