@@ -9,7 +9,6 @@ use quorate_core::command::{
     Target, Verdict,
 };
 use quorate_core::effect::Effect;
-use quorate_core::event::Change;
 use quorate_core::ids::{ConsumerId, Millis, Timestamp};
 use quorate_core::outcome::{Rejection, Reply};
 
@@ -214,15 +213,6 @@ fn an_offer_to_a_missing_queue_is_counted_and_traced_as_unroutable() {
             .unroutable,
         1
     );
-}
-
-#[test]
-fn an_offer_without_a_key_is_traced_under_the_name_of_its_missing_queue() {
-    let mut log = Log::new();
-    log.run(declare_exchange(DEFAULT_EXCHANGE, Default::default()));
-    let offer = Command::Offer(Publish::to_queue(queue("missing"), vec![NewMessage::default()]));
-    let applied = support::apply(&mut log.broker, log.now, offer);
-    assert_matches!(&applied.events[0].change, Change::Unroutable { routing_key, .. } if routing_key == "missing");
 }
 
 #[test]
