@@ -44,13 +44,16 @@ pub(crate) struct Publishing {
     pub(crate) answer: BoxFuture<'static, Answered<Published>>,
 }
 
+/// A request to settle leases, after its place among those that are collected.
+type Collected = (usize, Id, Settling);
+
 /// At most one of `publishes` and `settlements` has requests. They follow those that are `known`.
 #[derive(Default)]
 pub(crate) struct Answers {
     known: Vec<Answer>,
     publishes: Vec<(Id, Publishing)>,
-    /// By the queues of their leases, each with its place. Those sets do not overlap, so their commands may be applied in any order.
-    settlements: BTreeMap<BTreeSet<QueueId>, Vec<(usize, Id, Settling)>>,
+    /// By the queues of their leases. Those sets do not overlap, so their commands may be applied in any order.
+    settlements: BTreeMap<BTreeSet<QueueId>, Vec<Collected>>,
     /// The caller of the settlements, and the number of their leases.
     settler: Option<Broker>,
     lease_count: usize,
@@ -96,8 +99,10 @@ impl Answers {
         };
         self.lease_count = 0;
         let commands = std::mem::take(&mut self.settlements).into_values();
-        let answers = join_all(commands.map(|requests| settle(&broker, requests))).await;
-        let by_place = BTreeMap::from_iter(answers.into_iter().flatten());
+        let mut by_place = BTreeMap::new();
+        for answers in join_all(commands.map(|requests| settle(&broker, requests))).await {
+            by_place.extend(answers);
+        }
         self.known.extend(by_place.into_values());
     }
 
@@ -153,7 +158,7 @@ impl Answer {
 }
 
 /// Sends the requests as one command. Each answer has the place of its request.
-async fn settle(broker: &Broker, requests: Vec<(usize, Id, Settling)>) -> Vec<(usize, Answer)> {
+async fn settle(broker: &Broker, requests: Vec<Collected>) -> Vec<(usize, Answer)> {
     let all = requests
         .iter()
         .flat_map(|(.., request)| request.settlements.clone());
