@@ -85,7 +85,7 @@ pub enum Change {
         /// Ready from here; None = at once.
         until: Option<Timestamp>,
     },
-    /// An operator changed its delivery time.
+    /// An operator changed its delivery time, or a get has set it aside as a duplicate.
     Rescheduled {
         /// Ready from here; None = at once.
         until: Option<Timestamp>,

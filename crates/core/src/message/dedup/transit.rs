@@ -17,6 +17,7 @@ use super::id::{DedupId, dedup_id_without_marks};
 use super::{Comparison, Original, PendingIds};
 use crate::command::DEFAULT_EXCHANGE;
 use crate::effect::DeadReason;
+use crate::event::Change;
 use crate::exchange::{Headers, Keys, NO_HEADERS, Routed};
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::legacy::OldRule;
@@ -136,13 +137,14 @@ impl StateMachine {
     /// expiry. One that would hold up its group meanwhile stays in the dead set.
     pub(crate) fn withhold_duplicate(&mut self, queue: QueueId, position: u64) {
         let record = self.record(queue, position);
-        let until = record.expires_at;
+        let (message, until) = (record.id, record.expires_at);
         let is_for_worker =
             !self.existing_queue(queue).consumers.is_empty() || self.repeats_consumed(queue, record);
         if is_for_worker || until == Timestamp::NEVER {
             self.remove(queue, position, RemovalReason::Dropped);
         } else if self.group_name(queue, position).is_empty() {
             self.change(queue, position, |record| record.state = State::Delayed { until });
+            self.emit_event(queue, message, Change::Rescheduled { until: Some(until) });
         } else {
             self.die(queue, position, DeadReason::Expired, false);
         }

@@ -648,7 +648,9 @@ fn check_moves(events: &[Event]) -> Result<(), String> {
 /// Whether only a command can cause this change, not the passage of time or a free recipient.
 fn comes_of_a_command(change: &Change) -> bool {
     match change {
-        Change::Published { .. } | Change::Extended { .. } | Change::Rescheduled { .. } => true,
+        Change::Published { .. } | Change::Extended { .. } => true,
+        // A lease that waits can set a duplicate aside.
+        Change::Rescheduled { .. } => false,
         Change::Redriven | Change::RedriveUndone | Change::Unroutable { .. } | Change::Cancel { .. } => true,
         Change::Returned { reason, .. } => matches!(reason, Returned::Nacked | Returned::Released),
         Change::Left { removal, .. } => matches!(removal, RemovalReason::Acked | RemovalReason::Moved),
